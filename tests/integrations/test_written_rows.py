@@ -225,6 +225,48 @@ def test_advice_gets_a_row_cached_with_its_relationship(
         _ = cache.peek(5).value.author
 
 
+class Reply(Base):
+    __tablename__ = "replies"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    note: Mapped[str | None]
+    edited_at: Mapped[datetime | None] = mapped_column(onupdate=func.now())
+    author_id: Mapped[int] = mapped_column(ForeignKey(Author.id))
+    eager: Mapped[Author] = relationship(lazy="selectin", viewonly=True)
+    explicit: Mapped[Author] = relationship(lazy="raise", viewonly=True)
+
+
+async def test_advice_covers_each_write_of_a_class_and_reloads_its_relationships(
+    async_client, session, caplog, monkeypatch
+):
+    monkeypatch.setattr(orm_rows, "_reported_missing", set())
+    cache = async_client.cache("replies", type=Reply, ttl=3600, intent=600)
+    session.add(Author(id=2, name="Bob"))
+
+    async def save(reply):
+        session.add(reply)
+        await session.commit()
+        if advice := re.findall(r"session\.refresh\(row, (\[.*?\])\)", caplog.text):
+            await session.refresh(reply, ast.literal_eval(advice[-1]))
+
+    async def create(id):
+        return (
+            await cache.write_through(id, Reply(id=id, author_id=1, edited_at=None), save)
+        ).reason
+
+    async def edit(id):
+        options = {"options": [joinedload(Reply.explicit)], "populate_existing": True}
+        reply = await session.get(Reply, id, **options)
+        reply.author_id = 2
+        return (await cache.write_through(id, reply, save)).reason
+
+    assert [await create(1), await create(2)] == ["refused", ""]
+    assert (await cache.peek(2)).value.eager.name == "Ann"
+    assert [await edit(1), await edit(2), await create(3)] == ["refused", "", ""]
+    copy = (await cache.peek(2)).value
+    assert (copy.eager.name, copy.explicit.name) == ("Bob", "Bob")
+    assert caplog.text.count("lacks the columns") == 2
+
+
 @pytest.mark.parametrize("refreshes", [False, True])
 async def test_key_of_a_cached_function_takes_only_a_whole_row(async_client, session, refreshes):
     functions = async_client.cache("site", ttl=3600, intent=600)
@@ -282,7 +324,29 @@ async def test_copy_is_stored_again_but_not_written_through(
         assert omitted not in vars(copy)
     assert await rows.peek(outer.key())
     assert (await rows.write_through(inner.key(), copy, lambda _: None)).reason == "refused"
-    assert "lacks the columns" not in caplog.text  # A refresh needs a session.
+    (record,) = caplog.records
+    assert f"because it lacks {omitted}; write a row that a session" in record.getMessage()
+
+
+class Vote(MappedAsDataclass, Base):
+    __tablename__ = "votes"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    author_id: Mapped[int] = mapped_column(ForeignKey(Author.id))
+    author: Mapped[Author] = relationship(init=False, lazy="raise")
+
+
+def test_relationship_that_may_not_load_neither_refuses_a_copy_nor_raises(client, engine):
+    cache = client.cache("rows", ttl=3600, intent=600)
+
+    @cache.cached("vote")
+    def vote() -> Vote:
+        with Session(engine) as session:
+            session.execute(Vote.__table__.insert().values(id=1, author_id=1))
+            return session.get(Vote, 1)
+
+    assert cache.write_through(vote.key(), vote(), lambda _: None).published
+    typed = client.cache("votes", type=Vote, intent=600)
+    assert typed.write_through(1, vote(), lambda _: "saved").saved == "saved"
 
 
 def test_copy_that_has_lost_a_column_since_is_not_stored_again(client, engine):

@@ -44,11 +44,17 @@ def open_session_connections() -> list[tuple[Any, Any, bool]]:
     found = []
     for reference in sessions:
         if (session := reference()) is not None:
-            joined = getattr(session.get_transaction(), "_connections", {}).copy()
-            for connection, transaction, commits, *_ in set(joined.values()):
-                is_outermost = transaction is connection.get_transaction()
-                found.append((session, connection, commits and is_outermost))
+            found += [(session, *each) for each in connections_of(session).items()]
     return found
+
+
+def connections_of(session: Any) -> dict[Any, bool]:
+    """Map a session's connections to whether its commit would commit their transactions."""
+    joined = getattr(session.get_transaction(), "_connections", {}).copy()
+    return {
+        connection: commits and transaction is connection.get_transaction()
+        for connection, transaction, commits, *_ in joined.values()
+    }
 
 
 def invalidate_pool(connection: Any, error: Exception) -> None:

@@ -23,8 +23,9 @@ RESULT_ROWS: Final = {
     "sqlite3.Row": ("sqlite3", "Row"),
 }
 _BOOKKEEPING: Final = ("_sa_", "_AssociationProxy")
+_EAGER: Final = ("joined", "selectin", "subquery", "immediate", False)
 _checked_mappers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-_reported_missing: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+_reported_missing: Final[set[tuple[type, str]]] = set()
 log = logging.getLogger("fencepost")
 
 
@@ -129,7 +130,9 @@ def omitted_by_copy(state: Any, fields: Iterable[str]) -> set[str]:
     stored = getattr(state, "fencepost_stored", None)
     if stored is None or state.session_id:
         return set()
-    return set(state.unloaded.intersection(_to_load(state, fields)).difference(stored))
+    never_loaded = [link.key for link in state.mapper.relationships if link.lazy == "raise"]
+    unloaded: set[str] = state.unloaded.intersection(_to_load(state, fields))
+    return unloaded.difference(stored, never_loaded)
 
 
 def _to_load(state: Any, fields: Iterable[str]) -> list[str]:
@@ -141,10 +144,14 @@ def _to_load(state: Any, fields: Iterable[str]) -> list[str]:
     return [name for name in unloaded if not (name in links and links[name].back_populates)]
 
 
-def is_detached_error(error: BaseException) -> bool:
-    """Return whether a row has raised an error because it needs a session to load an attribute."""
-    errors = sys.modules.get("sqlalchemy.orm.exc")
-    return errors is not None and isinstance(error, errors.DetachedInstanceError)
+def is_unloaded_error(error: BaseException) -> bool:
+    """Return whether a row has raised an error because it cannot or may not load an attribute."""
+    if "sqlalchemy.orm" not in sys.modules:
+        return False
+    from sqlalchemy.exc import InvalidRequestError
+    from sqlalchemy.orm.exc import DetachedInstanceError
+
+    return isinstance(error, DetachedInstanceError | InvalidRequestError)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -221,20 +228,47 @@ def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
 
 
 def warn_of_missing_columns(state: Any) -> None:
-    """Log once per class that a row lacks columns which a refresh can supply."""
-    if state.mapper in _reported_missing or not (missing := missing_columns(state)):
+    """Log that a row lacks columns which a refresh can supply, unless each has been logged."""
+    missing = missing_columns(state)
+    if not (missing and _is_news(state, missing - omitted_by_copy(state, ()))):
         return
-    if names := sorted(missing - omitted_by_copy(state, ())):
-        _reported_missing.add(state.mapper)
+    mapper = state.mapper
+    # Other writes need the earlier columns. A refresh without names would drop lazy relationships.
+    names = sorted(name for name in _default_columns(mapper)[0] if _is_reported(state, name))
+    for link in mapper.relationships:
+        if link.lazy in _EAGER or link.key in state.dict:  # Its foreign key may have changed.
+            names.append(link.key)
+    warn_after_load(
+        "a %s row for a cache or a job lacks the columns %s, as it can after a flush or a commit. "
+        "Its copies can raise for them, and write_through does not cache it; call "
+        "session.refresh(row, %s) first, with await on an AsyncSession. "
+        "Also list any other relationship that its readers use",
+        state.class_.__name__,
+        ", ".join(sorted(missing)),
+        names,
+    )
+
+
+def warn_of_partial_copy(state: Any, omitted: set[str]) -> None:
+    """Log that ``write_through`` has refused a copy, unless each attribute has been logged."""
+    if _is_news(state, {f"copy.{name}" for name in omitted}):
         warn_after_load(
-            "a %s row for a cache or a job lacks the columns %s, as it can after a flush or a commit. "
-            "Its copies can raise for them, and write_through does not cache it; call "
-            "session.refresh(row, %s) first, with await on an AsyncSession. "
-            "After a commit, also list the relationships that its readers use",
+            "write_through does not cache a copy of a %s row from a cache or a job, because it lacks "
+            "%s; write a row that a session has loaded instead",
             state.class_.__name__,
-            ", ".join(names),
-            names,  # A refresh without names would drop the row's lazy relationships.
+            ", ".join(sorted(omitted)),
         )
+
+
+def _is_reported(state: Any, name: str) -> bool:
+    return (state.class_, name) in _reported_missing
+
+
+def _is_news(state: Any, names: set[str]) -> bool:
+    """Mark attributes of a row's class as reported, and return whether any was not yet."""
+    new = {(state.class_, name) for name in names} - _reported_missing
+    _reported_missing.update(new)
+    return bool(new)
 
 
 def _warn_of_dynamic_relationships(mapper: Any) -> None:

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 from weakref import ref
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 from sqlalchemy.orm import Session, scoped_session
 
 from fencepost._core import undocumented
@@ -183,12 +183,12 @@ class SaveObserver:
         found = {}
         for connection, (user, _) in self.written.copy().items():
             transaction = transaction_of(connection)
-            has_own_connection = isinstance(user, Session) and isinstance(user.bind, Engine)
-            if has_own_connection or not (transaction.session and transaction.written):
+            if not (transaction.session and transaction.written):
+                continue
+            if isinstance(user, Session) and undocumented.connections_of(user).get(connection):
                 continue
             for session, used, commits in undocumented.open_session_connections():
-                is_lender = commits and used is connection and session is not user
-                if is_lender and not autocommits(connection):
+                if commits and used is connection and not autocommits(connection):
                     found[user] = session
         return found
 
