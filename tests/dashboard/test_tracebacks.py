@@ -57,3 +57,17 @@ async def test_each_task_and_error_type_leads_to_its_line(client, show, visit, c
             assert ("another job" in text) == (id == "c")
         until_sync(lambda line=line: f"# the {line}" in caplog.text)
     assert "traceback" not in show("e")
+
+
+@pytest.mark.parametrize("is_current", [True, False])
+async def test_unknown_task_replaces_an_outdated_error(client, visit, is_current):
+    queue, worker = QueueDriver(client), WorkerIdentity("old")
+    fail(queue, {"upload": "OSError: slow bucket"})
+    if not is_current:
+        client.jobs("x").handle("upload").cancel()
+    queue.add(make_job("new"))
+    [claim] = queue.take(worker)
+    queue.turn(worker, 0, ack_with(claim, "U", 3_600_000, "this worker has no task '<b>'"))
+    page = (await visit().get("/queue?name=x&state=running")).text
+    assert "this worker has no task &#39;&lt;b&gt;" in page
+    assert ("slow bucket" in page) == is_current

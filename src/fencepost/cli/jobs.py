@@ -30,6 +30,7 @@ from fencepost.cli.output import echo
 from fencepost.cli.params import DURATION
 from fencepost.cli.server import ServerGroup, Target, pass_target, read_or_skip, server_options
 from fencepost.dashboard.queries.discovery import discover
+from fencepost.dashboard.queries.failures import current_error, read_causes, unrunnable
 from fencepost.dashboard.queries.jobs import make_ready, read_job
 from fencepost.dashboard.queries.queues import read_queue
 from fencepost.dashboard.text import utc
@@ -110,7 +111,10 @@ def stats(target: Target, queue: str, max_late: float | None) -> None:
     for schedule in row.schedule_details:
         lines += [f"  schedule {schedule.key}: checked up to {utc(schedule.checked)}"]
         lines += [f"    {format_runs(schedule)}"]
-    if error := row.last_error:
+    causes = run_sync(read_causes(target.client, row))
+    for cause in unrunnable(row, causes):
+        lines += [f"  job {quote(cause.id)} of {cause.task} cannot run: {cause.reason}"]
+    if error := current_error(row, causes):
         lines += [f"  latest error, in job {quote(error.id)} of {error.task} at {utc(error.at)}:"]
         lines += [f"    {line}" for line in (error.traceback or error.reason).splitlines()]
     target.print(row, lines)

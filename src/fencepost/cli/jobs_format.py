@@ -6,7 +6,7 @@ from shlex import quote
 from typing import Final
 
 from fencepost.dashboard.queries.queues import QueueReport
-from fencepost.dashboard.text import utc
+from fencepost.dashboard.text import skipped_runs, utc
 from fencepost.jobs import DeadJob, JobStatus
 from fencepost.jobs.cron import registry
 from fencepost.jobs.encoding.record import Body
@@ -41,6 +41,8 @@ def format_stats(row: QueueReport) -> str:
 
 def format_runs(schedule: registry.ScheduleReport) -> str:
     text = f"next run at {utc(schedule.next_run)}" if schedule.next_run else "next run unknown"
+    if schedule.blocked_by:
+        text += f"; {skipped_runs(schedule.blocked_by)}"
     if (last := schedule.last_run) is None:
         return f"{text}; no result yet"
     text += f"; last run {last.result} at {utc(last.at)}"

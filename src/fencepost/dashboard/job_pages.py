@@ -28,6 +28,7 @@ from fencepost.dashboard.pages import (
     requested_page,
     requested_queue,
 )
+from fencepost.dashboard.queries.failures import current_error, read_causes, unrunnable
 from fencepost.dashboard.queries.jobs import read_job
 from fencepost.dashboard.queries.queues import QueueReport, queue_context
 from fencepost.errors import Refused
@@ -101,10 +102,13 @@ async def queue(request: Request) -> Response:
         listing.other_tasks = await monitor.run(
             closest_tasks, search.io, search.queue, filters["task"], MAX_EXAMINED
         )
+    causes = await monitor.run(read_causes, monitor.client, report) if report.retrying else []
     return render(
         request,
         "queue.html",
         queue=report,
+        unrunnable=unrunnable(report, causes),
+        last_error=current_error(report, causes),
         state=tab,
         filters=filters,
         selection=search.selection,

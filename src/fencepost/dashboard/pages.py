@@ -76,6 +76,7 @@ _templates.filters.update(
     describe_change=describe_change,
     duration=text.duration,
     form_value=_form_value,
+    skipped_runs=text.skipped_runs,
     utc=text.utc,
     number="{:,.0f}".format,
     unquote=unquote,

@@ -1,13 +1,14 @@
-"""Format durations, times and cache reports for people."""
+"""Format durations, times, schedules and cache reports for people."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from fencepost.dashboard.queries.cache import KeyReport
+    from fencepost.jobs.cron.registry import BlockingRun
 
 
 def duration(seconds: float) -> str:
@@ -30,6 +31,16 @@ def without_sql(error: str) -> str:
     return error.partition("[SQL: ")[0].rstrip()
 
 
+def some(names: Sequence[str]) -> str:
+    """Quote the first few names, and count the others."""
+    return ", ".join(map(repr, names[:3])) + (f" and {len(names) - 3:,} more" if names[3:] else "")
+
+
+def skipped_runs(run: BlockingRun) -> str:
+    """Explain why a schedule does not start new runs."""
+    return f"runs are skipped, because the last one has been running for {duration(run.age)} on {run.worker}"
+
+
 def key_summary(report: KeyReport) -> str:
     """Explain what a read of the key would do, and why."""
     if report.state == "unreadable":
@@ -37,9 +48,15 @@ def key_summary(report: KeyReport) -> str:
     if report.unsaved:
         return "This write-behind value has not reached the database. Invalidation keeps it."
     if report.state == "fresh":
-        return "Reads are served from this entry."
+        return (
+            "Reads are served from this entry. Once it is invalidated, they need a working loader."
+        )
     if report.state == "stale":
-        return "The next read returns this entry and refreshes it in the background."
+        return (
+            "The next read returns this entry and refreshes it in the background. If it stays stale "
+            "after reads, its loader may be failing, so read the application's log. Invalidating "
+            "the entry would then turn those reads into errors."
+        )
     if report.size is None:
         return "No entry is stored. The next read calls the loader."
     if not all(report.tags.values()):

@@ -5,5 +5,6 @@ port, so a sync client runs it with ``run_sync``.
 
 ``discovery`` finds what a namespace holds, and ``queues``, ``locks`` and ``journals`` read its
 state. ``cache`` explains and invalidates entries, and ``similar_keys`` searches for them.
-``dead_letters`` lists, replays and discards failures. ``jobs`` reads or retries one job.
+``dead_letters`` lists, replays and discards failures. ``jobs`` reads or retries one job, and
+``failures`` finds the errors that a queue's jobs have in common.
 """

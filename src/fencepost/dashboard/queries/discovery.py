@@ -54,6 +54,8 @@ class Discovery:
                 match = _KEY.fullmatch(key.decode(errors="replace"), len(prefix))
                 if match and match["suffix"] in _SUFFIXES.get(match["kind"], ""):
                     self._current_pass.add((match["kind"], match["name"]))
+                elif match and match["suffix"] == "q":  # A lock has this key while callers wait.
+                    self._current_pass.add((f"contended {match['kind']}", match["name"]))
             if self._cursor == b"0":
                 self._previous_pass, self._current_pass = self._current_pass, set()
                 self.complete = True
@@ -63,6 +65,15 @@ class Discovery:
         """Return the sorted names of one kind, escaped as they are in keys."""
         found = self._previous_pass | self._current_pass
         return sorted(name for found_kind, name in found if found_kind == kind)
+
+    def contended(self, kind: str) -> list[str]:
+        """Return the ``names`` of one kind of lock that have waiters."""
+        return self.names(f"contended {kind}")
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the scan has found nothing so far."""
+        return not (self._previous_pass or self._current_pass)
 
 
 async def discover(client: ClientContext) -> Discovery:

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, field
 from typing import Final
 
 from fencepost._context import ClientContext
+from fencepost._core import commands
+from fencepost._core.keys import job_keys, unescape
 from fencepost.jobs import QueueOptions, QueueStats, inspect, protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron import registry
+from fencepost.jobs.encoding.record import unpack_for_display
+from fencepost.jobs.selection import own_call
+from fencepost.jobs.task import stored_id
 from fencepost.jobs.worker.api import MAX_SILENCE
 
 _LIST_WORKERS_FOR: Final = 3600.0
+_MAX_SCANS: Final = 1_000  # Of 1,000 keys each.
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +57,17 @@ class QueueReport(QueueStats):
         return sum(age <= MAX_SILENCE for age in self.workers.values())
 
 
+@dataclass(frozen=True, slots=True)
+class RunningJobs:
+    """A queue's oldest running job, and the seconds for which its oldest and newest have run."""
+
+    id: str
+    task: str
+    worker: str
+    longest: float
+    shortest: float
+
+
 def queue_context(client: ClientContext, name: str) -> protocol.QueueContext:
     """Return the protocol context of a queue with default options."""
     return QueueBinding(client, name, QueueOptions()).context
@@ -70,6 +89,40 @@ async def read_queue(client: ClientContext, name: str) -> QueueReport:
         full_limits=await inspect.full_limits(io, queue) if counts.limited else [],
         last_error=await inspect.last_error(io, queue) if counts.retrying or counts.dead else None,
     )
+
+
+async def read_running(client: ClientContext, row: QueueReport) -> RunningJobs | None:
+    """Describe the running jobs of a queue, if it has any."""
+    io, queue = client.port, queue_context(client, row.queue)
+    running = await inspect.long_running(io, queue, -math.inf) if row.running else {}
+    if not running:
+        return None
+    id = max(running, key=lambda id: running[id][1])
+    record = await io.run(commands.read("HGET", queue.keys.bodies, stored_id(id)))
+    task = own_call(unpack_for_display(record)).task if record else ""
+    return RunningJobs(id, task, *running[id], min(seconds for _, seconds in running.values()))
+
+
+async def polling_namespaces(
+    client: ClientContext, queues: Collection[str]
+) -> dict[str, list[str]]:
+    """Return the namespaces in which a live worker polls each queue. This scans the server."""
+    io = client.port
+    found: dict[str, list[str]] = {}
+    wanted = {job_keys("fp", queue).alive.partition(":")[2]: queue for queue in queues}
+    cursor = b"0"
+    for _ in range(_MAX_SCANS if wanted else 0):
+        scan = commands.read("SCAN", cursor, "MATCH", "{*:jobs:*}:l", "COUNT", 1000)
+        cursor, keys = await io.run(scan)
+        for key in keys:
+            namespace, _, rest = key.decode(errors="replace")[1:].partition(":")
+            if rest in wanted:
+                since_ms = await protocol.server_time_ms(io) - protocol.ms(MAX_SILENCE)
+                if await io.run(commands.read("ZCOUNT", key.decode(), since_ms, "+inf")):
+                    found.setdefault(wanted[rest], []).append(unescape(namespace))
+        if cursor == b"0":
+            break
+    return found
 
 
 def _why_stuck(counts: QueueStats, ages: dict[str, float]) -> str:

@@ -50,6 +50,16 @@ class LastRun:
 
 
 @dataclass(frozen=True, slots=True)
+class BlockingRun:
+    """A job that has run for ``age`` seconds, past the scheduled Unix time ``first_skipped``."""
+
+    id: str
+    worker: str
+    age: float
+    first_skipped: float
+
+
+@dataclass(frozen=True, slots=True)
 class ScheduleReport:
     """A schedule as operators see it. Times are Unix times.
 
@@ -59,6 +69,7 @@ class ScheduleReport:
         checked: The time up to which its runs have been enqueued.
         next_run: The first run after that, or None if this machine cannot compute it.
         last_run: The latest finished attempt, if one is known.
+        blocked_by: The running job because of which later runs are skipped, if there is one.
     """
 
     name: str
@@ -66,6 +77,7 @@ class ScheduleReport:
     checked: float
     next_run: float | None
     last_run: LastRun | None
+    blocked_by: BlockingRun | None = None
 
     @property
     def trigger(self) -> str:
@@ -106,10 +118,28 @@ async def read(io: Port, queue: QueueContext) -> list[ScheduleReport]:
         if last_poll <= listed_until:
             checked = watermarks[key]
             last_run = _parse_last_run(last) if last else None
+            next_run = _next_run(key, checked)
+            blocked_by = await _blocking_run(io, queue, declaration or b"", key, checked)
             reports.append(
-                ScheduleReport(unescape(name), key, checked, _next_run(key, checked), last_run)
+                ScheduleReport(unescape(name), key, checked, next_run, last_run, blocked_by)
             )
     return reports
+
+
+async def _blocking_run(
+    io: Port, queue: QueueContext, declaration: bytes, key: str, checked: float
+) -> BlockingRun | None:
+    # With overlap="skip", the header of the declared record names the unique key of all runs.
+    unique = re.match(rb"[^\n]*\n1 \S+ \S+ \S+ r (\S+) ", declaration)
+    id = await io.run(commands.read("HGET", queue.keys.unique, unique[1])) if unique else None
+    if not id:
+        return None
+    status = await protocol.status(io, queue, id.decode())
+    skipped = _next_run(key, status.at) if status.state == "running" else None
+    if skipped is None or skipped > checked:
+        return None
+    age = await protocol.server_time_ms(io) / 1000 - status.at
+    return BlockingRun(unescape(id.decode()), status.worker, age, skipped)
 
 
 def _next_run(key: str, after: float) -> float | None:
