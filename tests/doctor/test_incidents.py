@@ -171,3 +171,26 @@ def test_hang_up_at_the_handshake_names_a_proxy(server_url, monkeypatch):
     assert "credentials" in finding.fix
     [denied] = check_servers(server_url.replace("://", "://app:wrong@"), "fp")
     assert "proxy" not in denied.fix
+
+
+@pytest.mark.parametrize("has_queue", [True, False])
+def test_namespace_note_admits_its_sample(client, server_url, namespace, monkeypatch, has_queue):
+    async def sample(node):
+        return {b"session"}, 6.0
+
+    monkeypatch.setattr(key_sizes, "_scan", sample)
+    if has_queue:
+        client.jobs("mail").pause()
+    notes = [found for found in check_servers(server_url, namespace) if found.check == "namespace"]
+    assert ["sample" in note.text for note in notes] == ([] if has_queue else [True])
+
+
+def test_fixes_name_the_step_that_keeps_the_data_and_the_writes(client, server_url, namespace):
+    client.command("CONFIG", "SET", "appendonly", "no")
+    client.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    fixes = {found.check: found.fix for found in check_servers(server_url, namespace)}
+    assert "CONFIG SET first" in fixes["persistence"]
+    assert "raise maxmemory first" in fixes["eviction"]
+    client.command("CONFIG", "SET", "maxclients", 1)
+    [refused] = check_servers(server_url, namespace)
+    assert "maxclients" in refused.fix

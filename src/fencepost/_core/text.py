@@ -1,7 +1,9 @@
-"""Make untrusted text safe for terminals and logs."""
+"""Make untrusted text safe for terminals and logs, and read and write the text of commands."""
 
 from __future__ import annotations
 
+import contextlib
+import math
 import re
 import reprlib
 from collections.abc import Collection
@@ -10,6 +12,8 @@ from typing import Final
 
 # Control characters, line separators, bidirectional overrides and lone surrogates.
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_TERM: Final = r"(\d+(?:\.\d+)?|\.\d+) ?(ms|s|m|h|d) ?"
 
 
 class _BriefRepr(reprlib.Repr):
@@ -38,6 +42,16 @@ def printable(value: object) -> str:
     except Exception:  # A broken __str__ must not stop the code that reports a failure.
         text = f"<{type(value).__name__}: str() failed>"
     return _UNSAFE.sub(lambda match: ascii(match[0])[1:-1], text)
+
+
+def parse_duration(text: str) -> float:
+    """Return the seconds in a command's argument, such as ``30`` or ``1h30m``, or raise ValueError."""
+    if text and not re.sub(_TERM, "", text):
+        return sum(float(amount) * _UNITS[unit] for amount, unit in re.findall(_TERM, text))
+    with contextlib.suppress(ValueError):
+        if not math.isnan(seconds := float(text)):
+            return seconds
+    raise ValueError(f"{text!r} is not a duration such as 30, 90s, 10m or 1h30m.")
 
 
 def progress_bar(done: int, total: int, width: int = 30) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import click
@@ -9,8 +10,8 @@ from click.core import ParameterSource
 
 from fencepost._core.port import run_sync
 from fencepost.cli.db import database_option, default_database, reported_errors
-from fencepost.cli.output import echo, echo_json, printable, show_progress
-from fencepost.cli.params import data_option
+from fencepost.cli.output import echo, echo_json, show_progress
+from fencepost.cli.params import DURATION, data_option
 from fencepost.cli.server import (
     Target,
     json_option,
@@ -19,16 +20,16 @@ from fencepost.cli.server import (
     server_options,
     url_option,
 )
-from fencepost.doctor.deployment import check_servers
+from fencepost.doctor.deployment import check_servers, connect, is_reachable
 from fencepost.doctor.eviction import assess, collect
-from fencepost.doctor.findings import FEATURES, Finding, worst_first
+from fencepost.doctor.findings import FEATURES, Finding, Level
+from fencepost.doctor.report import format_findings, make_report
 from fencepost.errors import FencepostError, Refused
 from fencepost.server import installation, start
 from fencepost.server.directory import server_folder
 from fencepost.wire.cluster.slots import Slots
 
 _COLOURS = {"danger": "red", "warning": "yellow", "ok": "green", "note": None}
-_INDENT = " " * 21
 
 
 @click.group(invoke_without_command=True)
@@ -53,6 +54,11 @@ _INDENT = " " * 21
     "to examine the role's access to every table.",
 )
 @click.option("--strict", is_flag=True, help="Also exit with status 1 on warnings.")
+@click.option(
+    "--max-late",
+    type=DURATION,
+    help="Warn about work that has been stuck for longer, such as 5m. Failing jobs stay notes.",
+)
 @click.pass_context
 def doctor(
     context: click.Context,
@@ -64,6 +70,7 @@ def doctor(
     features: tuple[str, ...],
     tables: tuple[str, ...],
     strict: bool,
+    max_late: float | None,
 ) -> None:
     """Check a deployment's server and database without changing their data.
 
@@ -72,6 +79,13 @@ def doctor(
     Likes, reactions and write-behind values that are not being saved get a warning with the cause.
     Notes give the estimated sizes of the keys and tables.
     Pass the URLs that the application uses. Without --url, the server of the data folder is checked.
+
+    The last section shows stuck jobs, schedules, outbox rows and locks. These are notes, because a
+    worker may have been stopped on purpose. A monitor can pass --strict --max-late 5m.
+
+    The checks cannot see a failing cache loader, or an election without a leader. The address of a
+    Unix socket omits the database number, so sites that share a socket and an outbox table need
+    different namespaces.
 
     The exit status is 1 if any finding is a danger, 2 for a usage error, and 0 otherwise.
     """
@@ -84,31 +98,32 @@ def doctor(
         return
     _, namespace = resolve(url, data, namespace)
     url = None if url == installation.EMBEDDED else url
-    with reported_errors():
-        findings = worst_first(_check(url, namespace, database, data, tables))
-    if features:
-        findings = [finding for finding in findings if set(features) & set(finding.features)]
-    levels = [finding.level for finding in findings]
-    failed = "danger" in levels or (strict and "warning" in levels)
+    with reported_errors(), ExitStack() as stack:
+        findings = _check(stack, url, namespace, database, data, tables)
+    report = make_report(findings, namespace, features=features, strict=strict, max_late=max_late)
     if as_json:
-        echo_json({"ok": not failed, "namespace": namespace, "findings": findings})
+        echo_json(report)
     else:
-        _print(findings)
-        echo(f"Dangers: {levels.count('danger')}. Warnings: {levels.count('warning')}.")
-    context.exit(int(failed))
+        click.echo("\n".join(report.lines(_colour)))
+    context.exit(int(not report.ok))
 
 
 def _check(
-    url: str | None, namespace: str, database: str | None, data: Path, tables: tuple[str, ...]
+    stack: ExitStack,
+    url: str | None,
+    namespace: str,
+    database: str | None,
+    data: Path,
+    tables: tuple[str, ...],
 ) -> list[Finding]:
     findings = check_servers(url, namespace) if url else []
     try:
         database = database or default_database(data)
-        if not url and (remembered := installation.server_url(data)):
-            findings += check_servers(remembered, namespace)
+        if not url and (url := installation.server_url(data)):
+            findings += check_servers(url, namespace)
         elif not url and (folder := server_folder(data)):
-            with start(folder) as server:
-                findings += check_servers(server.url, namespace, embedded=True)
+            url = stack.enter_context(start(folder)).url
+            findings += check_servers(url, namespace, embedded=True)
     except FencepostError as error:
         findings.append(
             Finding("danger", "data folder", str(error), "Resolve this error, or check --data.")
@@ -124,7 +139,10 @@ def _check(
         return findings
     from fencepost.doctor.database import check_database
 
-    return findings + check_database(database, tables)
+    client = (
+        stack.enter_context(connect(url, namespace)) if url and is_reachable(findings) else None
+    )
+    return findings + check_database(database, tables, client)
 
 
 @doctor.command()
@@ -163,19 +181,10 @@ def eviction(target: Target, sample: int) -> None:
             f"{report.keys:,} keys, {report.expiring:,} with a TTL. "
             f"Sampled {len(report.sample):,} and classified them for the namespace {namespace!r}."
         )
-        _print(findings)
+        click.echo("\n".join(format_findings(findings, _colour)))
     if any(finding.level == "danger" for finding in findings):
         raise SystemExit(1)
 
 
-def _print(findings: list[Finding]) -> None:
-    for finding in findings:
-        level = click.style(f"{finding.level:8}", fg=_COLOURS[finding.level])
-        text = f"{finding.node}: {finding.text}" if finding.node else finding.text
-        click.echo(f"{level} {finding.check:11} {printable(text)}")
-        if finding.fix:
-            affected = (
-                "all features" if finding.features == FEATURES else ", ".join(finding.features)
-            )
-            echo(f"{_INDENT}Affects: {affected}")
-            echo(f"{_INDENT}Fix: {finding.fix}")
+def _colour(level: Level, label: str) -> str:
+    return click.style(label, fg=_COLOURS[level])

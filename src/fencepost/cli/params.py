@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import ast
 import importlib
-import math
 import os
-import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +13,7 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
+from fencepost._core.text import parse_duration
 from fencepost._core.typed import local_path, service_url
 from fencepost.server.installation import root_of
 
@@ -43,8 +42,6 @@ VARIABLES: Final = {
 
 Those of the subcommands are listed too, because only the subcommand that runs is imported.
 """
-_UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
-_TERM: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+) ?(ms|s|m|h|d) ?")
 _created: Final[dict[object, Any]] = {}
 
 
@@ -54,14 +51,10 @@ class Duration(click.FloatRange):
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and value and not _TERM.sub("", value):
-            value = sum(float(amount) * _UNITS[unit] for amount, unit in _TERM.findall(value))
         try:
-            seconds = float(value)
-        except ValueError:
-            seconds = math.nan
-        if math.isnan(seconds):
-            self.fail(f"{value!r} is not a duration such as 30, 90s, 10m or 1h30m.", param, ctx)
+            seconds = parse_duration(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
         return super().convert(seconds, param, ctx)
 
 

@@ -2,8 +2,11 @@
 
 Every check returns ``findings``. ``deployment`` visits each primary, ``node`` reads its settings,
 and ``server`` judges them. ``permissions`` checks commands, and ``eviction``, ``budgets`` and
-``key_sizes`` examine memory. ``journals`` looks for changes that are not being saved.
+``key_sizes`` examine memory. ``journals`` looks for changes that are not being saved, and
+``work`` for jobs and lock waiters that are not moving.
 
 ``database`` checks SQL against ``schemas``. ``exposure`` looks for tables that an HTTP API exposes,
-and ``table_sizes`` estimates their sizes.
+``table_sizes`` estimates their sizes, and ``outbox`` finds undelivered rows.
+
+``report`` selects and formats the findings, for the command line and for Django.
 """

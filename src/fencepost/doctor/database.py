@@ -5,14 +5,17 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from sqlalchemy import Column, Connection, Engine, MetaData, Table, inspect, select
 from sqlalchemy.exc import DBAPIError, NoSuchTableError
 
+from fencepost._context import ClientContext
 from fencepost._core.keys import unescape
 from fencepost.doctor.exposure import check_exposure
 from fencepost.doctor.findings import Finding, Level
+from fencepost.doctor.outbox import Undelivered, check_outbox, read_undelivered
 from fencepost.doctor.schemas import (
     CAMPUS_SCHEMAS,
     OPTIONAL_SCHEMAS,
@@ -45,21 +48,40 @@ _UPGRADE: Final = (
 )
 
 
-def check_database(url: str, tables: Sequence[str] = ()) -> list[Finding]:
-    """Check the database at a SQLAlchemy URL. An unreachable database is a finding too.
+def check_database(
+    database: str | Engine,
+    tables: Sequence[str] = (),
+    client: ClientContext | None = None,
+    expected: Sequence[str] = (),
+) -> list[Finding]:
+    """Check a database. An unreachable database is a finding too.
 
-    ``tables`` names the application's tables that flushes write. The default is every table.
+    Args:
+        database: A SQLAlchemy URL or a sync engine.
+        tables: The application's tables that flushes write. The default is every table.
+        client: The client with which the senders of undelivered outbox rows are compared.
+        expected: The schemas that the application is known to need.
     """
+    check = partial(_check, tables=tables, expected=expected)
     try:
-        return urls.with_engine(url, lambda engine: _check(engine, tables), read_only=True)
+        if isinstance(database, str):
+            findings, undelivered = urls.with_engine(database, check, read_only=True)
+        else:
+            findings, undelivered = urls.use(database, check)
     except FencepostError as error:
         fix = "Check the database URL, the user's privileges and the database server."
         return [Finding("danger", "database", " ".join(str(error).split()), fix, _SQL_FEATURES)]
+    return [*findings, *check_outbox(undelivered, client)]
 
 
-def _check(engine: Engine, tables: Sequence[str]) -> list[Finding]:
+def _check(
+    engine: Engine, tables: Sequence[str], expected: Sequence[str]
+) -> tuple[list[Finding], list[Undelivered]]:
+    undelivered = []
     with engine.connect() as connection:
         names = installed_schemas(connection)
+        if names:
+            names += [name for name in expected if name not in names]
         findings = [_danger(p, _SQL_FEATURES) for p in roles.check_writable(connection)]
         for name in names:
             schema = load_schema(name)
@@ -74,6 +96,8 @@ def _check(engine: Engine, tables: Sequence[str]) -> list[Finding]:
                 findings.append(status := _check_schema(schema.status(connection)))
                 if name == "fence" and not problems and status.level != "danger":
                     findings += _check_like_formats(connection)
+                if name == "outbox" and status.level != "danger":
+                    undelivered = read_undelivered(connection)
         if not names:
             text = "The database has no fencepost tables that this role can see."
             findings.append(Finding("danger", "schema", text, _UPGRADE, _SQL_FEATURES))
@@ -88,7 +112,7 @@ def _check(engine: Engine, tables: Sequence[str]) -> list[Finding]:
             findings += estimate_tables(
                 connection, load_schema(name).tables, _SCHEMA_FEATURES[name]
             )
-        return findings
+        return findings, undelivered
 
 
 def _danger(problem: roles.Problem, features: tuple[str, ...]) -> Finding:

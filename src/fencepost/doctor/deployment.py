@@ -11,6 +11,7 @@ from typing import Final
 
 from fencepost._core.port import run_sync
 from fencepost.client import Client
+from fencepost.dashboard.queries.discovery import Discovery
 from fencepost.doctor.budgets import check_budgets
 from fencepost.doctor.findings import Finding
 from fencepost.doctor.journals import check_journals
@@ -18,6 +19,7 @@ from fencepost.doctor.key_sizes import describe_other_keys, estimate_keys
 from fencepost.doctor.node import Node
 from fencepost.doctor.permissions import check_permissions
 from fencepost.doctor.server import check_server
+from fencepost.doctor.work import check_work
 from fencepost.errors import FencepostError, ServerError
 from fencepost.wire.address import Address
 from fencepost.wire.cluster.slots import Slots
@@ -31,42 +33,70 @@ _QUERIES: Final = ("MASTER", "REPLICAS", "SENTINELS", "CKQUORUM")
 
 
 def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[Finding]:
+    """Run ``check_client`` on a temporary client. An invalid URL is a finding too."""
+    try:
+        with connect(url, namespace) as client:
+            return check_client(client, embedded=embedded)
+    except FencepostError as error:
+        return [_connection_failure(error)]
+
+
+def connect(url: str, namespace: str) -> Client:
+    """Return a client whose timeout suits the checks."""
+    return Client.from_url(url, namespace=namespace, timeout=_TIMEOUT)
+
+
+def is_reachable(findings: list[Finding]) -> bool:
+    """Return whether the checks of a server could connect to it."""
+    return not any(found.level == "danger" and found.check == "connection" for found in findings)
+
+
+def check_client(client: Client, *, embedded: bool = False) -> list[Finding]:
     """Check a single server, a Sentinel primary or a cluster. A connection error is a finding too."""
     findings = []
+    namespace = client.namespace
     try:
-        with Client.from_url(url, namespace=namespace, timeout=5) as client:
-            if isinstance(client.endpoint, Sentinels):
-                findings += check_sentinels(client.endpoint)
-            client.command("PING")
-            primaries = {"": ""}
-            if isinstance(slots := client.endpoint, Slots):
-                primaries = {str(address): key for address, key in slots.primaries().items()}
-            for name, key in primaries.items():
-                node = Node(client.port, key)
-                try:
-                    others = run_sync(describe_other_keys(node, namespace))
-                    results = run_sync(check_server(node, embedded=embedded, other_keys=others))
-                except FencepostError as error:
-                    results = [_connection_failure(error)]
-                else:
-                    with suppress(FencepostError):  # A size must not fail the check.
-                        results += run_sync(estimate_keys(node, namespace))
-                findings += [replace(finding, node=name) for finding in results]
-            findings += run_sync(check_journals(client))
-            # The permission probes are writes, which a server with these problems rejects anyway.
-            blocking = ("connection", "replication", "persistence")
-            if not any(found.level == "danger" and found.check in blocking for found in findings):
-                findings += run_sync(check_permissions(client.port, namespace))
-                first = Node(client.port, next(iter(primaries.values())))
-                findings += run_sync(check_budgets(first, namespace))
+        if isinstance(client.endpoint, Sentinels):
+            findings += check_sentinels(client.endpoint)
+        client.command("PING")
+        primaries = {"": ""}
+        if isinstance(slots := client.endpoint, Slots):
+            primaries = {str(address): key for address, key in slots.primaries().items()}
+        for name, key in primaries.items():
+            results = _check_node(Node(client.port, key), namespace, embedded)
+            findings += [replace(finding, node=name) for finding in results]
+        discovery = Discovery(client)
+        findings += run_sync(check_journals(client, discovery))
+        findings += run_sync(check_work(client, discovery))
+        if not discovery.is_empty:  # This scan covers more keys than the sample of one node.
+            findings = [finding for finding in findings if finding.check != "namespace"]
+        # The permission probes are writes, which a server with these problems rejects anyway.
+        blocking = ("connection", "replication", "persistence")
+        if not any(found.level == "danger" and found.check in blocking for found in findings):
+            findings += run_sync(check_permissions(client.port, namespace))
+            first = Node(client.port, next(iter(primaries.values())))
+            findings += run_sync(check_budgets(first, namespace))
     except FencepostError as error:
         findings.append(_connection_failure(error))
     return findings
 
 
+def _check_node(node: Node, namespace: str, embedded: bool) -> list[Finding]:
+    try:
+        others = run_sync(describe_other_keys(node, namespace))
+        findings = run_sync(check_server(node, embedded=embedded, other_keys=others))
+    except FencepostError as error:
+        return [_connection_failure(error)]
+    with suppress(FencepostError):  # A size must not fail the check.
+        findings += run_sync(estimate_keys(node, namespace))
+    return findings
+
+
 def _connection_failure(error: FencepostError) -> Finding:
     fix = "Check that the URL names a running primary and has the right credentials."
-    if _HANG_UP.search(str(error)):
+    if "max number of clients" in str(error):
+        fix = "Run fewer processes, or raise the server's maxclients."
+    elif _HANG_UP.search(str(error)):
         fix += (
             " A proxy such as twemproxy hangs up on commands that it does not know, so connect to "
             "the server itself. A port that expects TLS hangs up too, and needs rediss://."

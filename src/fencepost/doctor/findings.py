@@ -11,6 +11,8 @@ Level = Literal["danger", "warning", "ok", "note"]
 FEATURES: Final = ("cache", "write-behind", "likes", "locks", "elections", "jobs", "hotkeys")
 #: The features that keep state on the server which cannot be loaded again from elsewhere.
 STATEFUL: Final = ("write-behind", "likes", "locks", "elections", "jobs")
+MIN_AGE: Final = 15.0
+"""Seconds that work may wait without being reported. A frozen process has been replaced by then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +34,26 @@ class Finding:
     fix: str = ""
     features: tuple[str, ...] = FEATURES
     node: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Symptom(Finding):
+    """Work that is not moving, which may be intended. The report decides on its level.
+
+    Attributes:
+        kind: What the report counts if there are many, such as ``paused queues``.
+        age: Seconds for which the work has not moved. With None, the symptom is always a note.
+        rank: Orders the symptoms of one kind and age. The greatest is the worst.
+    """
+
+    kind: str
+    age: float | None = None
+    rank: tuple[int, ...] = ()
+
+
+def symptom(kind: str, age: float, text: str, fix: str, feature: str = "jobs") -> Symptom:
+    """Describe work that has not moved for ``age`` seconds."""
+    return Symptom("note", "stuck", text, fix, (feature,), kind=kind, age=age)
 
 
 def worst_first(findings: Iterable[Finding]) -> list[Finding]:

@@ -18,10 +18,15 @@ _MAX_SCANS: Final = 1_000  # Of 1,000 keys each.
 _MAX_WAIT: Final = 15.0  # Seconds. A frozen flusher has been replaced by then.
 
 
-async def check_journals(client: ClientContext) -> list[Finding]:
-    """Warn about each journal that is stuck. Whatever cannot be read is only a note."""
+async def check_journals(
+    client: ClientContext, discovery: Discovery | None = None
+) -> list[Finding]:
+    """Warn about each journal that is stuck. Whatever cannot be read is only a note.
+
+    The scan fills ``discovery``, so that other checks need no scan of their own.
+    """
     findings = []
-    discovery = Discovery(client)
+    discovery = discovery or Discovery(client)
     try:
         await discovery.advance(_MAX_SCANS)
         if not discovery.complete:
@@ -58,7 +63,11 @@ def _problem(row: JournalRow) -> tuple[str, str] | None:
     """Return why a journal is stuck, and the remedy."""
     cause = f"Flushes fail: {without_sql(row.failure)}"
     if row.failure.startswith(LOCKED):  # A healthy site locks rows too, but briefly.
-        return (cause, "End that transaction.") if row.lag > _MAX_WAIT else None
+        return (
+            (cause, "End that transaction, if it may be rolled back.")
+            if row.lag > _MAX_WAIT
+            else None
+        )
     if row.failure:
         return cause, "Correct that error, and a running flusher saves the changes."
     if row.overdue > _MAX_WAIT:

@@ -53,7 +53,13 @@ async def estimate_keys(node: Node, namespace: str) -> list[Finding]:
         notes.append(size_note(kind.name, usage.keys, "key", usage.size, kind.features))
     if keys and not notes:
         text = f"The server has keys, but none were found in the namespace {namespace!r}."
-        fix = "If the application is already running, pass its --namespace."
+        fix = "If the application is already running, check --namespace."
+        if scale > 1:
+            text = (
+                f"A sample of {len(keys):,} of the server's keys has none in the namespace "
+                f"{namespace!r}. It can miss a namespace that has few keys."
+            )
+            fix = "Only if the application should have many keys, check --namespace."
         notes.append(Finding("note", "namespace", text, fix))
     return notes
 

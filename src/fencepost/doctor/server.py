@@ -16,7 +16,10 @@ from fencepost.wire.eviction import FIX, risks
 Fields = Mapping[str, str]
 
 NEARLY_FULL: Final = 0.85
-EVICTION_FIX: Final = f"{FIX.capitalize()}."
+EVICTION_FIX: Final = (
+    f"{FIX.capitalize()}. "
+    "If the server is nearly full, raise maxmemory first, or its writes will fail."
+)
 _SHARED_RISKS: Final = {"locks": ("locks", "elections")}
 _MIN_VERSION: Final = (6, 2)
 _MAX_REPLICA_LAG: Final = 10  # seconds
@@ -116,7 +119,7 @@ def check_memory(info: Fields, other_keys: str = "") -> Iterator[Finding]:
             else "warning",
             "memory",
             f"{used / limit:.0%} of maxmemory is in use. A full server rejects writes or evicts keys.",
-            "Raise maxmemory or shorten cache TTLs.",
+            "Raise maxmemory as far as the machine has free memory, or shorten cache TTLs.",
         )
         yield with_other_keys(full, other_keys)
     else:
@@ -135,7 +138,10 @@ def with_other_keys(full: Finding, other_keys: str) -> Finding:
 
 
 def check_persistence(info: Fields, config: Fields) -> Iterator[Finding]:
-    fix = "Set appendonly yes and appendfsync everysec."
+    fix = (
+        "Set appendonly yes and appendfsync everysec. Use CONFIG SET first, and wait for the rewrite, "
+        "because a restart that turns appendonly on starts without the data."
+    )
     fsync = config.get("appendfsync")
     for field in ("aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"):
         if info.get(field, "ok") != "ok":

@@ -54,8 +54,8 @@ def with_engine(url: str, work: Callable[[Engine], T], *, read_only: bool = Fals
     for engine in _engines(parsed, 10, allow_async=True):
         try:
             if engine.dialect.is_async:
-                return cast("T", platforms.run_on_selector_loop(greenlet_spawn(_use, engine, work)))
-            return _use(engine, work)
+                return cast("T", platforms.run_on_selector_loop(greenlet_spawn(use, engine, work)))
+            return use(engine, work)
         except _UnknownOption as error:
             errors.append(error)
     raise errors[0]
@@ -75,7 +75,8 @@ def sync_engine(url: str, connect_timeout: int, **options: Any) -> Engine:
     return next(_engines(_parse(url), connect_timeout, allow_async=False, **options))
 
 
-def _use(engine: Engine, work: Callable[[Engine], T]) -> T:
+def use(engine: Engine, work: Callable[[Engine], T]) -> T:
+    """Call ``work``, and then close the idle connections. A database error is ``Unavailable``."""
     try:
         _connect(engine)
         return work(engine)

@@ -1,0 +1,69 @@
+"""Find the outbox rows that no relay delivers, and say whether their sender is the cause."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection, func, select
+
+from fencepost._context import ClientContext
+from fencepost._core.port import run_sync
+from fencepost.dashboard.text import duration
+from fencepost.doctor.findings import Symptom, symptom
+from fencepost.errors import Denied, FencepostError
+from fencepost.jobs.destination import serves
+from fencepost.jobs.outbox.tables import IS_DELIVERED, NowMs, outbox
+from fencepost.sql import roles
+
+_START: Final = (
+    "Start a relay: `fencepost jobs work MODULE:NAME --relay MODULE:RELAY`, or in Django "
+    "`manage.py fencepost_worker`. If one runs, read its log."
+)
+_REDIRECT: Final = (
+    "Compare the Redis URL of every process, and correct the sender's. These rows keep their "
+    "address, so run a relay and a worker with the sender's old URL until the jobs are done."
+)
+
+
+class Undelivered(NamedTuple):
+    """The waiting rows that one sender's address has written for one queue."""
+
+    namespace: str
+    queue: str
+    destination: str
+    rows: int
+    age_ms: int
+
+
+def read_undelivered(connection: Connection) -> list[Undelivered]:
+    """Count the undelivered rows. A role that may not read them gets none."""
+    if roles.check_access(connection, [roles.Access(outbox, "SELECT")]):
+        return []
+    route = outbox.c.namespace, outbox.c.queue, outbox.c.destination
+    query = select(*route, func.count(), func.max(NowMs() - outbox.c.at_ms))
+    return [
+        Undelivered(*row) for row in connection.execute(query.where(~IS_DELIVERED).group_by(*route))
+    ]
+
+
+def check_outbox(groups: list[Undelivered], client: ClientContext | None) -> Iterator[Symptom]:
+    """Describe each group of rows. Without a client, their sender cannot be compared."""
+    for group in groups:
+        age = float(group.age_ms) / 1000
+        text = (
+            f"The outbox: {group.rows:,} undelivered for the queue {group.queue!r}, the oldest for "
+            f"{duration(age)}."
+        )
+        cause, fix = "No relay seems to be delivering them.", _START
+        if client and group.namespace != client.namespace:
+            text += f" Their sender uses another namespace, {group.namespace!r}."
+        try:
+            if client and not run_sync(serves(client, *group[:3])):
+                cause = "The sender seems to use another server or database number."
+                fix = _REDIRECT
+        except Denied:
+            pass  # An ACL may hide the sender's namespace.
+        except FencepostError:
+            client = None  # Each further group would wait for the same error.
+        yield symptom("queues with undelivered outbox rows", age, f"{text} {cause}", fix)

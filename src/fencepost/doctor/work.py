@@ -1,0 +1,190 @@
+"""Find the jobs, schedules and lock waiters that are not moving, and name the likely cause.
+
+A stopped worker looks like one that cron starts, and a hung job looks like a long one. These checks
+therefore return symptoms, which only the operator's ``--max-late`` turns into warnings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from shlex import quote
+from typing import Final
+
+from fencepost._context import ClientContext
+from fencepost._core.keys import unescape
+from fencepost._core.text import printable
+from fencepost.dashboard.queries import locks
+from fencepost.dashboard.queries.discovery import Discovery
+from fencepost.dashboard.queries.failures import Cause, read_causes
+from fencepost.dashboard.queries.queues import (
+    QueueReport,
+    RunningJobs,
+    polling_namespaces,
+    read_queue,
+    read_running,
+)
+from fencepost.dashboard.text import duration, skipped_runs, some, without_sql
+from fencepost.doctor.findings import MIN_AGE, Finding, Symptom, symptom
+from fencepost.errors import FencepostError, ServerError
+from fencepost.jobs.protocol import server_time_ms
+
+_MAX_READ: Final = 1_000  # Queues, and locks of each kind.
+_MAX_ERROR: Final = 200  # Characters.
+_START: Final = (
+    "Start a worker of this queue with this server, database number and namespace: "
+    "`fencepost jobs work MODULE:NAME`, or in Django `manage.py fencepost_worker`."
+)
+_RESTART: Final = "If it hangs, restart its worker, whose running jobs then run again."
+
+
+async def check_work(client: ClientContext, discovery: Discovery) -> list[Finding]:
+    """Return the symptoms of the discovered queues and locks. Whatever cannot be read is one note."""
+    findings: list[Finding] = []
+    errors = [] if discovery.complete else ["the keys could not all be listed"]
+    queues = []
+    try:
+        for kind in ("jobs", *locks.KINDS):
+            names = discovery.names(kind) if kind == "jobs" else discovery.contended(kind)
+            if len(names) > _MAX_READ:
+                errors.append(f"only {_MAX_READ:,} of {len(names):,} were examined")
+            for stored in names[:_MAX_READ]:
+                try:
+                    if kind == "jobs":
+                        row = await read_queue(client, unescape(stored))
+                        queues.append((row, await read_running(client, row)))
+                        findings += _failures(row, await read_causes(client, row))
+                    elif not locks.is_election(kind, stored):
+                        findings += _waiters(await locks.read_holders(client, kind, stored))
+                except (ServerError, ValueError) as error:  # One bad key must not hide the others.
+                    errors.append(f"{stored!r}: {error}")
+        findings += await _check_queues(client, queues)
+    except FencepostError as error:
+        errors.append(str(error))
+    if errors:
+        text = f"Some queues or locks were not checked for stuck work: {errors[-1]}"
+        fix = "Run `fencepost jobs stats QUEUE` for each queue, and `fencepost locks`."
+        findings.append(Finding("note", "work", text, fix, ("jobs", "locks")))
+    return findings
+
+
+async def _check_queues(
+    client: ClientContext, queues: list[tuple[QueueReport, RunningJobs | None]]
+) -> list[Symptom]:
+    now = await server_time_ms(client.port) / 1000 if queues else 0
+    polled = [row.queue for row, _ in queues if row.active_workers]
+    unserved = [
+        row.queue
+        for row, _ in queues
+        if not (row.active_workers or row.paused)
+        and max([row.late, *_late_schedules(row, now).values()]) > MIN_AGE
+    ]
+    elsewhere: dict[str, list[str]] = {}
+    with suppress(FencepostError):  # An ACL may hide the other namespaces.
+        elsewhere = await polling_namespaces(client, unserved)
+    symptoms: list[Symptom] = []
+    for row, running in queues:
+        hint = f" Workers poll only {some(polled)}." if polled else ""
+        if namespaces := elsewhere.get(row.queue):
+            hint += f" A worker polls this queue in the namespace {some(namespaces)}."
+        symptoms += _waiting_jobs(row, running, hint)
+        symptoms += _schedules(row, now, hint)
+    return symptoms
+
+
+def _waiting_jobs(row: QueueReport, running: RunningJobs | None, hint: str) -> Iterator[Symptom]:
+    name = quote(row.queue)
+    text = f"Queue {row.queue!r}: {row.waiting:,} ready, the oldest {duration(row.late)} late"
+    oldest = show = ""
+    if running:
+        oldest = (
+            f" The oldest running job, of {running.task}, started {duration(running.longest)} ago "
+            f"on {running.worker}."
+        )
+        show = f"Run `fencepost jobs show {name} {quote(running.id)}`. {_RESTART}"
+    if row.stuck and row.paused:
+        fix = (
+            f"Find out why it was paused. If that is resolved, run `fencepost jobs resume {name}`."
+        )
+        yield symptom("paused queues", row.late, f"{text}, because {row.stuck}.", fix)
+    elif row.stuck:
+        text += f", because {row.stuck}.{hint}{oldest}"
+        yield symptom("queues without a worker", row.late, text, f"{_START} {show}".strip())
+    elif running and not row.active_workers:
+        silence = min([running.shortest, *row.workers.values()])
+        text = f"Queue {row.queue!r}: {row.running:,} running, but no worker polls.{oldest}"
+        fix = f"{show} If that worker has ended, start another."
+        yield symptom("queues without a worker", silence, text, fix)
+    elif _waits_for_slots(row) and running:
+        text += f", although a worker polls. Every running job has taken {duration(running.shortest)} or more."
+        text += f" Full limits: {some(row.full_limits)}." if row.full_limits else ""
+        yield symptom("blocked queues", min(row.late, running.shortest), text + oldest, show)
+    elif row.waiting > row.limited:
+        text += (
+            ", although a worker polls and no job runs. Other queues, or handlers that have "
+            "outlived their jobs, may occupy the worker."
+        )
+        fix = f"Run `fencepost jobs health {name}` on the worker's host, and read its log."
+        yield symptom("blocked queues", row.late, text, fix)
+
+
+def _waits_for_slots(row: QueueReport) -> bool:
+    """Return whether the end of a running job would start another. It frees no rate limit."""
+    return row.waiting > row.limited or any(text.endswith("at once)") for text in row.full_limits)
+
+
+def _late_schedules(row: QueueReport, now: float) -> dict[str, float]:
+    return {each.name: now - each.next_run for each in row.schedule_details if each.next_run}
+
+
+def _schedules(row: QueueReport, now: float, hint: str) -> Iterator[Symptom]:
+    name = quote(row.queue)
+    for schedule in row.schedule_details:
+        if run := schedule.blocked_by:
+            text = f"Queue {row.queue!r}, schedule {schedule.name!r}: {skipped_runs(run)}."
+            fix = f"Run `fencepost jobs show {name} {quote(run.id)}`. {_RESTART}"
+            yield symptom("skipped schedules", now - run.first_skipped, text, fix)
+    late = {key: age for key, age in _late_schedules(row, now).items() if age > 0}
+    if late and not (row.active_workers or row.paused):
+        age = max(late.values())
+        text = (
+            f"Queue {row.queue!r}: the schedule {some([*late])} is {duration(age)} late, because no "
+            f"worker polls.{hint}"
+        )
+        fix = f"{_START} If the queue is retired, `fencepost jobs pause {name}` ends this report."
+        yield symptom("queues with late schedules", age, text, fix)
+
+
+def _failures(row: QueueReport, causes: list[Cause]) -> Iterator[Symptom]:
+    """No count of successes is stored, so one failure in a million looks like a total failure."""
+    if not causes:
+        return
+    errors = "; ".join(map(_describe, causes))
+    text = f"Queue {row.queue!r}: {row.retrying:,} retrying, {row.dead:,} dead. {errors}"
+    fix = f"Run `fencepost jobs show {quote(row.queue)} {quote(causes[0].id)}`."
+    if causes[0].cannot_run:
+        fix = f"Deploy the sender's code to the workers, and restart them. {fix}"
+    rank = (row.retrying, row.dead)
+    yield Symptom("note", "stuck", text, fix, ("jobs",), kind="queues with failures", rank=rank)
+
+
+def _describe(cause: Cause) -> str:
+    error = without_sql(cause.reason)
+    error = error if len(error) <= _MAX_ERROR else f"{error[:_MAX_ERROR]}..."
+    when = "" if cause.age is None else f" {duration(cause.age)} ago"
+    event = "cannot run" if cause.cannot_run else f"failed{when}"
+    return printable(f"Task {cause.task!r} {event}: {error}")
+
+
+def _waiters(holders: list[locks.HolderRow]) -> Iterator[Symptom]:
+    if not holders or not holders[0].waiters:
+        return
+    holders = sorted(holders, key=lambda row: row.since)
+    oldest = holders[0]
+    text = (
+        f"{oldest.kind.capitalize()} {oldest.name!r}: {oldest.waiters:,} waiting, held for "
+        f"{duration(oldest.held)} by {some([*dict.fromkeys(row.owner for row in holders)])}."
+    )
+    fix = "Run `fencepost locks`. If the holder hangs, stop its process, and its lease expires."
+    # A semaphore whose permits still change hands is only busy, so its newest holder counts.
+    yield symptom("locks with waiters", holders[-1].held, text, fix, "locks")

@@ -1,0 +1,279 @@
+"""``fencepost doctor`` names stuck jobs, schedules, outbox rows and locks, and spares healthy ones."""
+
+import json
+from dataclasses import replace
+
+import pytest
+from click.testing import CliRunner
+from sqlalchemy import create_engine, update
+
+from fencepost import Client
+from fencepost._core.keys import lock_keys
+from fencepost._core.port import run_sync
+from fencepost.cli import main
+from fencepost.dashboard.queries import locks
+from fencepost.doctor.deployment import check_servers
+from fencepost.doctor.findings import symptom
+from fencepost.doctor.report import make_report
+from fencepost.jobs import outbox, protocol
+from fencepost.jobs.cron import registry
+from fencepost.jobs.cron.schedule import Interval, Schedule
+from fencepost.jobs.outbox import tables
+from fencepost.jobs.protocol import WorkerIdentity
+from support.servers.valkey import ServerProcess
+from support.worlds.jobs import QueueDriver, ack_with, make_job, make_record
+
+pytestmark = pytest.mark.usefixtures("empty_folder")
+HOUR = 3_600_000
+
+
+@pytest.fixture(scope="module")
+def server_url():
+    """A private server, whose address includes the database number."""
+    with ServerProcess("valkey", "--maxmemory", "200mb", aof="everysec", port=0) as server:
+        yield server.url
+
+
+@pytest.fixture
+def run(client, server_url):
+    client.command("FLUSHALL")
+    where = ["--url", server_url, "--namespace", client.namespace]
+    return lambda *args: CliRunner().invoke(main, [*args, *where], catch_exceptions=False)
+
+
+@pytest.fixture
+def stuck(run):
+    return lambda *args: run("doctor", *args).output.partition("Stuck work:\n")[2]
+
+
+class Queue(QueueDriver):
+    """Stored times are an hour in the past or the future, so that a slow test changes nothing."""
+
+    def __init__(self, client, name="mail"):
+        super().__init__(client, name=name)
+        self.worker = WorkerIdentity("web1")
+        self.now = run_sync(protocol.server_time_ms(self.io))
+
+    def add_late(self, id="late", **options):
+        self.add(make_job(id, str(self.now - HOUR), **options))
+
+    def polled(self, offset=HOUR):
+        self.turn(self.worker, 0)
+        self.client.command("ZADD", self.keys.alive, self.now + offset, self.worker.name)
+
+    def start(self, id, offset=-HOUR, **options):
+        self.add(make_job(id, lease=3600, **options))
+        self.take(self.worker, 1)
+        fields = self.client.command("HGET", self.keys.claims, id).split(b" ")
+        fields[2] = b"%d" % (self.now + offset)
+        self.client.command("HSET", self.keys.claims, id, b" ".join(fields))
+
+    def end(self, id, verdict, reason):
+        self.add(make_job(id))
+        [claim] = self.take(self.worker, 1)
+        self.turn(self.worker, 0, ack_with(claim, verdict, 2 * HOUR, reason))
+
+    def schedule(self, seconds, checked, **options):
+        schedule = Schedule(name="digest", cron=Interval(seconds), record=make_record(**options))
+        run_sync(registry.declare(self.io, self.queue, [schedule]))
+        self.client.command("ZADD", self.keys.schedules, self.now + checked, schedule.key)
+
+
+@pytest.fixture
+def queue(client, run):
+    return Queue(client)
+
+
+def test_stuck_work_is_a_note_until_it_exceeds_max_late(queue, run):
+    queue.add_late()
+    result = run("doctor", "--feature", "jobs")
+    assert "Stuck work:" in result.output.splitlines()[-4]
+    for limit, level in (([], "note"), (["--max-late=1d"], "note"), (["--max-late=5m"], "warning")):
+        report = json.loads(run("doctor", "--json", *limit).output)
+        [finding] = [each for each in report["findings"] if each["check"] == "stuck"]
+        assert (report["ok"], finding["level"]) == (True, level)
+        assert finding.keys() == {"level", "check", "text", "fix", "features", "node"}
+    assert "stuck" not in run("doctor", "--max-late=5m", "--feature", "cache").output
+
+
+def test_report_shows_the_worst_few_and_counts_the_rest():
+    symptoms = [symptom("queues", age, f"age {age}", "Start it.") for age in range(1, 216)]
+    report = make_report(symptoms, "fp", strict=True)
+    texts = ["age 215", "age 214", "age 213", "More queues: 197."]
+    assert (report.ok, [finding.text for finding in report.findings]) == (True, texts)
+    assert not make_report(symptoms, "fp", strict=True, max_late=214).ok
+    assert not make_report(symptoms[:5], "fp").findings
+    assert not make_report(symptoms[:5], "fp", strict=True, max_late=4).ok
+
+
+@pytest.mark.parametrize("offset", [HOUR, -HOUR])
+def test_queue_without_a_worker_names_the_live_workers(client, server_url, queue, stuck, offset):
+    Queue(client, "outgoing").polled(offset)
+    with Client.from_url(server_url, namespace="blog:site") as other:
+        Queue(other).polled(offset)
+    assert not stuck()
+    queue.add_late()
+    text = stuck()
+    assert "Queue 'mail': 1 ready" in text
+    assert ("poll only 'outgoing'" in text) == ("namespace 'blog:site'" in text) == (offset > 0)
+
+
+def test_paused_queue_is_named_only_while_jobs_wait(client, queue, stuck):
+    client.jobs("mail").pause()
+    assert not stuck()
+    queue.add_late()
+    assert "fencepost jobs resume mail" in stuck()
+
+
+def test_late_jobs_name_the_oldest_running_job_unless_one_started_recently(queue, stuck):
+    queue.start("hung")
+    queue.polled()
+    assert not stuck()
+    queue.start("recent", HOUR)
+    queue.add_late()
+    queue.polled()
+    assert not stuck()
+    run_sync(protocol.cancel(queue.io, queue.queue, "recent", running=True))
+    assert "ago on web1" in (text := stuck())
+    assert "jobs show mail hung" in text
+    run_sync(protocol.cancel(queue.io, queue.queue, "hung", running=True))
+    assert "no job runs" in stuck()
+
+
+@pytest.mark.parametrize(("limit", "blocked"), [("c:t::1:0", True), ("r:t::1:86400000", False)])
+def test_long_job_is_blamed_for_a_concurrency_limit_only(queue, stuck, limit, blocked):
+    queue.start("hung", limits=limit)
+    queue.add_late(limits=limit)
+    assert not queue.take(queue.worker)
+    queue.polled()
+    assert ("jobs show mail hung" in stuck()) == blocked
+
+
+def test_running_job_of_a_silent_worker_is_named(queue, stuck):
+    queue.start("lost")
+    queue.polled(-HOUR)
+    assert "1 running, but no worker polls" in stuck()
+
+
+def test_error_is_one_escaped_line_without_sql_and_stays_a_note(queue, stuck):
+    queue.add(*[make_job(f"later{number}", f"+{HOUR}") for number in range(60)])
+    queue.end("a", "R", "OperationalError: gone\n\x1b[2J\n[SQL: secret]\x1etraceback")
+    line, fix, _ = stuck("--max-late=0").splitlines()
+    assert line.startswith("note")
+    assert "Task 'task' failed" in line
+    assert line.endswith(r"OperationalError: gone\n\x1b[2J")
+    assert "jobs show mail a" in fix
+
+
+def test_requested_retries_and_old_deaths_are_not_failures(client, queue, stuck):
+    queue.end("a", "R", "Retry: later")
+    queue.end("b", "S", "snoozed")
+    queue.end("c", "X", "ValueError: no address")
+    assert "no address" in stuck()
+    client.command("ZADD", queue.keys.dead, queue.now - 25 * HOUR, "c")
+    assert not stuck()
+
+
+@pytest.mark.parametrize("is_current", [True, False])
+def test_unknown_task_comes_first_and_replaces_an_outdated_error(queue, run, stuck, is_current):
+    queue.end("a", "R", "OSError: slow bucket\x1eOSError: slow bucket")
+    if not is_current:
+        run_sync(protocol.cancel(queue.io, queue.queue, "a", running=False))
+    queue.end("b", "U", "this worker has no task 'thumbnail'")
+    for text in (stuck(), run("jobs", "stats", "mail").output):
+        assert "cannot run: this worker has no task 'thumbnail'" in text
+        assert ("slow bucket" in text) == is_current
+    assert "jobs show mail b" in stuck()
+
+
+@pytest.mark.parametrize(
+    ("window", "offset", "skips"), [("r", -HOUR, True), ("-", -HOUR, False), ("r", HOUR, False)]
+)
+def test_schedule_behind_a_long_run(queue, run, stuck, window, offset, skips):
+    unique = {"window": window, "key": "digest" if window == "r" else "-"}
+    queue.start("run", offset, **unique)
+    queue.schedule(60, checked=0, **unique)
+    queue.polled(0)
+    for text in (stuck(), run("jobs", "schedules", "mail").output):
+        assert ("runs are skipped" in text) == ("min on web1" in text) == skips
+
+
+def test_pausing_a_retired_queue_ends_the_report_of_its_schedule(queue, run, stuck):
+    queue.schedule(60, checked=-HOUR)
+    queue.polled(-HOUR)
+    assert "the schedule 'digest' is" in (text := stuck())
+    assert "fencepost jobs pause mail" in text
+    run("jobs", "pause", "mail")
+    assert not stuck()
+
+
+@pytest.mark.parametrize(("name", "reported"), [("export", True), ("election:boss", False)])
+def test_lock_is_named_only_with_waiters(client, stuck, name, reported):
+    keys = lock_keys(client.namespace, name)
+    client.command("SET", keys.lock, "attempt 1 1000 host:42", "PX", HOUR)
+    assert not stuck()
+    client.command("ZADD", keys.queue, 1, "waiter")
+    assert ("1 waiting" in stuck()) == reported
+    assert ("by 'host:42'" in stuck()) == reported
+
+
+@pytest.mark.parametrize(("newest", "reported"), [(3600, True), (0, False)])
+def test_semaphore_is_stuck_unless_a_permit_has_changed_hands(
+    client, stuck, monkeypatch, newest, reported
+):
+    ages, describe = iter((7200, newest)), locks.holder_row
+
+    def aged(kind, name, holder, now):
+        age = next(ages)
+        return replace(describe(kind, name, holder, now), since=now - age, held=age)
+
+    monkeypatch.setattr(locks, "holder_row", aged)
+    with (
+        client.semaphore("pool", permits=2, ttl=3600),
+        client.semaphore("pool", permits=2, ttl=3600),
+    ):
+        client.command("ZADD", lock_keys(client.namespace, "pool", "semaphore").queue, 1, "waiter")
+        assert ("Semaphore 'pool': 1 waiting, held for 2 h" in stuck()) == reported
+
+
+def test_unreadable_queue_hides_no_other(client, queue, run):
+    client.command("SET", Queue(client, "broken").keys.head, "text")
+    queue.add_late()
+    text = run("doctor").output
+    assert "not checked for stuck work: 'broken'" in text
+    assert "Queue 'mail'" in text
+
+
+def test_stuck_queues_are_found_on_a_cluster(cluster, namespace):
+    with Client.from_url(cluster.url, namespace=namespace, timeout=30) as client:
+        for name in "abcd":
+            Queue(client, name).add_late()
+    assert sum(found.check == "stuck" for found in check_servers(cluster.url, namespace)) == 4
+
+
+def test_outbox_rows_name_their_sender(client, server_url, database_url, stuck):
+    engine = create_engine(database_url)
+    outbox.create_tables(engine)
+
+    def report(url, namespace, **changes):
+        with Client.from_url(url, namespace=namespace) as sender, engine.begin() as connection:
+            connection.execute(tables.outbox.delete())
+            outbox.add(connection, sender.jobs("mail").job(name="welcome")(lambda: None))
+            connection.execute(update(tables.outbox).values({"at_ms": 1000, **changes}))
+        return stuck("--database", database_url)
+
+    try:
+        assert "No relay" in report(server_url, client.namespace)
+        assert "another server or database number" in report(f"{server_url}/1", client.namespace)
+        assert "another namespace, 'blog'" in report(server_url, "blog")
+        assert not report(server_url, client.namespace, task=tables.DELIVERED)
+        assert not report(server_url, client.namespace, at_ms=2**50)
+    finally:
+        engine.dispose()
+
+
+def test_explain_warns_before_the_only_value_is_invalidated(client, run):
+    client.cache("rates", ttl=3600, stale=3600).set("EUR", 1)
+    assert "need a working loader" in run("cache", "explain", "rates", "EUR").output
+    run("cache", "invalidate", "rates", "EUR", "--soft")
+    assert "loader may be failing" in run("cache", "explain", "rates", "EUR").output
