@@ -65,7 +65,7 @@ def _import_features() -> None:
 
 def create_tables(using: str, **_: object) -> None:
     """Create or upgrade the tables that the configured features need in one database."""
-    if schemas := _schemas(using):
+    if schemas := schemas_of(using):
         from fencepost.integrations.django.db.database import get_engine
         from fencepost.sql import migrations
 
@@ -74,7 +74,7 @@ def create_tables(using: str, **_: object) -> None:
 
 def tables_are_current(using: str) -> bool:
     """Return whether ``create_tables`` has nothing to do."""
-    if not (schemas := _schemas(using)):
+    if not (schemas := schemas_of(using)):
         return True
     from fencepost.integrations.django.db.database import get_engine
 
@@ -84,7 +84,8 @@ def tables_are_current(using: str) -> bool:
 
 
 @_lazy.from_extra("sql")  # A test run migrates before its system checks.
-def _schemas(using: str) -> list[Any]:
+def schemas_of(using: str) -> list[Any]:
+    """Return the schemas that the configured features need in one database."""
     config = project_settings()
     schemas = []
     if config.get("OUTBOX") == using:

@@ -227,10 +227,11 @@ def _durable_features() -> dict[str, str]:
 def uses_task_backend() -> bool:
     """Return whether ``TASKS`` names fencepost's backend, or a subclass of it."""
     paths = [each.get("BACKEND", "") for each in getattr(settings, "TASKS", {}).values()]
-    return any(map(_is_fencepost_backend, paths))
+    return any(map(is_fencepost_backend, paths))
 
 
-def _is_fencepost_backend(path: str) -> bool:
+def is_fencepost_backend(path: str) -> bool:
+    """Return whether a cache or task backend is fencepost's, or a subclass of it."""
     try:
         return any(base.__module__.startswith("fencepost.") for base in import_string(path).__mro__)
     except ImportError:  # Django reports an invalid backend.

@@ -1,0 +1,160 @@
+"""``manage.py fencepost_doctor``: ``fencepost doctor`` for the servers in a project's settings."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from argparse import ArgumentParser
+from dataclasses import asdict, replace
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError
+from django.db import connections, router
+
+from fencepost import Client, FencepostError
+from fencepost._core.text import parse_duration, printable
+from fencepost.doctor.deployment import check_client, is_reachable
+from fencepost.doctor.findings import FEATURES, Finding, Level
+from fencepost.doctor.report import make_report
+from fencepost.integrations.django import clients
+from fencepost.integrations.django.apps import schemas_of
+from fencepost.integrations.django.checks import is_fencepost_backend
+from fencepost.wire.address import Address
+
+
+class Command(BaseCommand):
+    """Checks the project's servers, and each database that needs fencepost's tables."""
+
+    help = (
+        "Check Redis and the databases without changing their data, and show stuck work. "
+        "Exits 1 if a finding is a danger."
+    )
+    requires_system_checks = ()  # An unrelated error must not prevent a diagnosis.
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Declare the command's options."""
+        add = parser.add_argument
+        add("--strict", action="store_true", help="Also exit with status 1 on warnings.")
+        add("--max-late", help="Warn about work that has been stuck for longer, such as 5m.")
+        add("--feature", action="append", choices=FEATURES, help="Report only this; repeatable.")
+        add("--table", action="append", help="A table that likes write to; repeatable.")
+        add("--json", action="store_true", help="Print JSON.")
+
+    def handle(self, *args: str, **options: Any) -> None:
+        """Print the report, and fail if ``fencepost doctor`` would."""
+        max_late = _max_late(options["max_late"])
+        try:
+            (_, client), *cache_servers = _servers()
+            findings = _check_server(client)
+            reachable = client if is_reachable(findings) else None
+            findings += _check_databases(options["table"] or [], reachable)
+        except ImportError as error:
+            raise CommandError(f"{error}; install fencepost's sql extra") from error
+        except (FencepostError, ImproperlyConfigured) as error:
+            raise CommandError(printable(error)) from error
+        if any("`fencepost " in finding.fix for finding in findings):
+            findings.append(_command_line_note(client, findings))
+        for alias, other in cache_servers:
+            findings += [
+                replace(finding, node=f"cache {alias!r} {finding.node}".strip())
+                for finding in _check_server(other)
+                if "cache" in finding.features
+            ]
+        report = make_report(
+            findings,
+            client.namespace,
+            features=options["feature"] or (),
+            strict=options["strict"],
+            max_late=max_late,
+        )
+        lines = [json.dumps(asdict(report))] if options["json"] else report.lines(self._colour)
+        self.stdout.write("\n".join(lines))
+        if not report.ok:
+            raise CommandError("the deployment did not pass")
+
+    def _colour(self, level: Level, label: str) -> str:
+        styles = {
+            "danger": self.style.ERROR,
+            "warning": self.style.WARNING,
+            "ok": self.style.SUCCESS,
+        }
+        return str(styles.get(level, str)(label))
+
+
+def _max_late(value: object) -> float | None:
+    try:
+        seconds = None if value is None else parse_duration(str(value))
+    except ValueError as error:
+        raise CommandError(f"--max-late: {error}", returncode=2) from None
+    if seconds and seconds < 0:
+        raise CommandError(f"--max-late must not be negative, got {value}", returncode=2)
+    return seconds
+
+
+def _servers() -> list[tuple[str, Client]]:
+    """Return a cache alias and a client for each server. The project's own server comes first."""
+    found = []
+    for alias, config in settings.CACHES.items():
+        if is_fencepost_backend(config["BACKEND"]):
+            backend = getattr(caches[alias], "new", caches[alias])  # It may be a TransitionCache.
+            found.append((alias, backend._native))  # noqa: SLF001
+    if clients.configured_location() or clients.fallback_location or not found:
+        found.insert(0, ("", clients.get_client()))
+    distinct: dict[tuple[str, str], tuple[str, Client]] = {}
+    for alias, client in found:
+        distinct.setdefault((client.location, client.namespace), (alias, client))
+    return [*distinct.values()]
+
+
+def _check_server(client: Client) -> list[Finding]:
+    return [
+        replace(
+            finding, fix=finding.fix.replace("heck --namespace", "heck the namespace in OPTIONS")
+        )
+        for finding in check_client(client, embedded=client.location.startswith("embedded:"))
+    ]
+
+
+def _check_databases(tables: list[str], client: Client | None) -> list[Finding]:
+    needed = {alias: schemas for alias in connections if (schemas := schemas_of(alias))}
+    if not needed:
+        text = "No database was checked, because FENCEPOST has no OUTBOX, GUARDS or LIKES."
+        return [Finding("note", "schema", text)]
+    from fencepost.doctor.database import check_database  # These need the sql extra.
+    from fencepost.integrations.django.db.database import get_engine
+
+    models = apps.get_models(include_auto_created=True)
+    homes = {model._meta.db_table: model for model in models}  # noqa: SLF001  # It is public API.
+    findings = []
+    for alias, schemas in needed.items():
+        own = [
+            table
+            for table in tables
+            if len(needed) == 1 or table not in homes or router.db_for_write(homes[table]) == alias
+        ]
+        found = check_database(get_engine(alias), own, client, [each.name for each in schemas])
+        node = f"database {alias!r}" if len(needed) > 1 else ""
+        findings += [replace(finding, node=node) for finding in found]
+    return findings
+
+
+def _command_line_note(client: Client, findings: list[Finding]) -> Finding:
+    """Say how to run the commands that other findings name. They do not read Django's settings."""
+    where = ["--url", client.location]
+    if client.location.startswith("embedded:"):
+        where = ["--data", client.location.removeprefix("embedded:")]
+    elif isinstance(address := client.endpoint, Address) and address.path and address.db:
+        where = ["--url", f"{client.location}?db={address.db}"]
+    text = "The `fencepost` command needs the cli extra, and does not read Django's settings."
+    fix = (
+        f"Install fencepost[cli], and pass `{shlex.join([*where, '--namespace', client.namespace])}`. "
+        "Add any user, password and TLS options to the URL."
+    )
+    affected = {name for each in findings if "`fencepost " in each.fix for name in each.features}
+    return Finding(
+        "note", "commands", text, fix, tuple(name for name in FEATURES if name in affected)
+    )
