@@ -163,7 +163,7 @@ def _failures(row: QueueReport, causes: list[Cause]) -> Iterator[Symptom]:
     text = f"Queue {row.queue!r}: {row.retrying:,} retrying, {row.dead:,} dead. {errors}"
     fix = f"Run `fencepost jobs show {quote(row.queue)} {quote(causes[0].id)}`."
     if causes[0].cannot_run:
-        fix = f"Deploy the sender's code to the workers, and restart them. {fix}"
+        fix = f"If the workers run older code than the sender, deploy them. {fix}"
     rank = (row.retrying, row.dead)
     yield Symptom("note", "stuck", text, fix, ("jobs",), kind="queues with failures", rank=rank)
 
