@@ -156,13 +156,19 @@ def test_running_job_of_a_silent_worker_is_named(queue, stuck):
 
 
 def test_error_is_one_escaped_line_without_sql_and_stays_a_note(queue, stuck):
-    queue.add(*[make_job(f"later{number}", f"+{HOUR}") for number in range(60)])
     queue.end("a", "R", "OperationalError: gone\n\x1b[2J\n[SQL: secret]\x1etraceback")
     line, fix, _ = stuck("--max-late=0").splitlines()
     assert line.startswith("note")
     assert "Task 'task' failed" in line
     assert line.endswith(r"OperationalError: gone\n\x1b[2J")
     assert "jobs show mail a" in fix
+
+
+def test_lost_job_is_found_behind_delayed_jobs(client, queue, stuck):
+    queue.add(*[make_job(f"later{number}", f"+{HOUR}") for number in range(60)])
+    queue.end("a", "K", "its process was killed")
+    client.command("HDEL", queue.keys.head, "error")  # A lost worker stores none.
+    assert "Task 'task' failed: its process was killed" in stuck()
 
 
 def test_requested_retries_and_old_deaths_are_not_failures(client, queue, stuck):

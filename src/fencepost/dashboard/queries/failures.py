@@ -106,7 +106,8 @@ async def _sample(io: Port, queue: QueueContext, row: QueueReport) -> list[str]:
         commands.read("ZRANGE", key, 0, _SAMPLE) for key in (keys.due, keys.ready, keys.claimed)
     ]
     pages = await io.all([commands.read("ZREVRANGE", keys.dead, 0, _SAMPLE), *reads])
-    pages.append(await io.run(commands.read("HRANDFIELD", keys.counts, _SAMPLE)))
+    _, fields = await io.run(commands.read("HSCAN", keys.counts, 0, "COUNT", _SAMPLE))
+    pages.append(fields[::2])
     latest = [stored_id(row.last_error.id)] if row.last_error else []
     return [*dict.fromkeys(latest + [id.decode() for page in pages for id in page])]
 
