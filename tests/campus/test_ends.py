@@ -47,7 +47,7 @@ def invalid_fields(response):
 
 
 def next_link(page):
-    found = re.search(r'class="more"><a class="secondary" href="([^"]+)"', page.text)
+    found = re.search(r'class="more">.*?<a class="secondary" href="([^"]+)"', page.text)
     return found and found[1]
 
 

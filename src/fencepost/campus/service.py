@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -16,7 +17,7 @@ from fencepost.campus.domain.periodic import PeriodicTasks
 from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.logs import log
 from fencepost.campus.metrics.registry import Metrics
-from fencepost.campus.problems import from_database, not_durable, unchanged
+from fencepost.campus.problems import from_database, not_durable, retry_later, unchanged
 from fencepost.errors import (
     ConfigMismatch,
     FencepostError,
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
     from fencepost.likes import AsyncLikes, Durability, LikeResult, LikeStatus
     from fencepost.likes import Page as Likers
     from fencepost.likes.store import Id
+
+GUEST_SEARCH_WAIT = 5.0
+"""Seconds that a guest's search waits for those of other guests."""
 
 
 @dataclass(frozen=True)
@@ -76,21 +80,41 @@ class Campus:
     periodic: PeriodicTasks = field(init=False)
     unflushed: int | None = None
     """The number of activities with unflushed likes after shutdown, or None if unknown."""
+    _guest_search: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
 
     def __post_init__(self) -> None:
         self.periodic = PeriodicTasks(
             self.settings, self.engine, self.client, self.likes, self.metrics
         )
 
-    async def page(self, user: str | None, after: Cursor, limit: int, search: str = "") -> Page:
+    async def page(
+        self, user: str | None, after: Cursor, limit: int, search: str = "", *, guest: bool = False
+    ) -> Page:
         """Return a page of cards. If Redis is down, the activities come from SQL without likes."""
         outage = await self.outage()
-        if search or outage is not None:  # Searches rarely repeat, so they are not cached.
+        if search and guest:
+            activities, cursor = await self._search_as_guest(after, limit, search)
+        elif search or outage is not None:  # Searches rarely repeat, so they are not cached.
             table = self.activities.table
             activities, cursor = await run_in_threadpool(table.page, after, limit, search)
         else:
             activities, cursor = await self.activities.page(after, limit)
         return await self._with_likes(activities, user, outage, cursor)
+
+    async def _search_as_guest(
+        self, after: Cursor, limit: int, search: str
+    ) -> tuple[list[Activity], int | str | None]:
+        """Run one bounded search at a time, which leaves the other SQL connections to members."""
+        try:
+            async with asyncio.timeout(GUEST_SEARCH_WAIT):
+                await self._guest_search.acquire()
+        except TimeoutError:
+            raise retry_later("overloaded", "Too many guests are searching.") from None
+        try:
+            table = self.activities.table
+            return await run_in_threadpool(table.page, after, limit, search, bounded=True)
+        finally:
+            self._guest_search.release()
 
     async def single(self, activity_id: int, user: str | None) -> Page:
         """Return a page with one card, or raise ``UnknownItem``. An outage is as in ``page``."""

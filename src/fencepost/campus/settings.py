@@ -42,6 +42,7 @@ class Settings:
             address need the same key.
         allow_hosts: Accepted ``Host`` names, in addition to loopback and ``host``.
         root_path: The path prefix under which a proxy serves campus.
+        public: Whether guests can read the board and its activities without signing in.
         oidc_issuer: URL of an OpenID Connect provider. Setting it replaces name-only sign-in.
         oidc_client_id: The client id registered with the provider.
         oidc_client_secret: The client secret, or None for a public client.
@@ -74,6 +75,7 @@ class Settings:
     secret: str | None = field(default=None, repr=False)
     allow_hosts: tuple[str, ...] = ()
     root_path: str = ""
+    public: bool = False
     oidc_issuer: str | None = None
     oidc_client_id: str | None = None
     oidc_client_secret: str | None = field(default=None, repr=False)
@@ -147,6 +149,11 @@ class Settings:
                 "--allow-host is set without authentication, so anyone who can reach this service can"
                 " edit and delete activities; set FENCEPOST_TOKEN or --oidc-issuer"
             )
+        if self.public and not self.authenticates:
+            yield (
+                "--public has no effect without authentication, because every visitor can change"
+                " anything; set FENCEPOST_TOKEN or --oidc-issuer"
+            )
 
     def _check_oidc(self) -> None:
         if self.oidc_issuer is None:
@@ -167,6 +174,11 @@ class Settings:
     def authenticates(self) -> bool:
         """Whether requests need credentials."""
         return self.token is not None or self.oidc_issuer is not None
+
+    @cached_property
+    def admits_guests(self) -> bool:
+        """Whether a visitor without the required credentials can read the public pages."""
+        return self.public and self.authenticates
 
     @cached_property
     def hosts(self) -> frozenset[str]:

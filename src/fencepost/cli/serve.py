@@ -35,6 +35,12 @@ from fencepost.cli.params import DURATION, setting
     " environment variable.",
 )
 @setting("--root-path", help="Path prefix under which a proxy serves campus, such as /campus.")
+@setting(
+    "--public",
+    is_flag=True,
+    help="Let anyone read the board and every activity, including past ones. Every action still"
+    " needs sign-in.",
+)
 @setting("--oidc-issuer", help="URL of an OpenID Connect provider. Replaces name-only sign-in.")
 @setting(
     "--oidc-client-id",

@@ -7,7 +7,7 @@ import hashlib
 import hmac
 import os
 import secrets
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass
 from pathlib import Path
 
 from itsdangerous import BadData, URLSafeTimedSerializer
@@ -69,6 +69,7 @@ class Sessions:
             name if name.startswith("sub:") else name.lower() for name in settings.admins
         }
         self._uses_oidc = settings.oidc_issuer is not None
+        self._admits_guests = settings.admits_guests
         self._ttl = OIDC_SESSION_TTL if self._uses_oidc else NAME_SESSION_TTL
         self._sign_ins = Throttle("sign-in")
         self._api_calls = Throttle("API authentication")
@@ -101,7 +102,9 @@ class Sessions:
         return Session(key=secrets.token_urlsafe(16), name=name, proof=proof, identity=identity)
 
     def signed_out(self, session: Session) -> Session:
-        return replace(session, key=secrets.token_urlsafe(16), name=None, identity=None)
+        """Return a session without a name. On a public board it also loses the token's proof."""
+        proof = "" if self._admits_guests else session.proof
+        return Session(key=secrets.token_urlsafe(16), proof=proof)
 
     def csrf(self, session: Session) -> str:
         """Return the CSRF token for this session's forms."""
@@ -125,9 +128,11 @@ class Sessions:
         return None
 
     def trusted(self, session: Session) -> bool:
-        """Return whether the visitor may see pages. Changing the access token ends all sessions."""
+        """Return whether the visitor may use pages. Changing the access token ends all sessions."""
         if self._uses_oidc:
             return session.identity is not None
+        if self._admits_guests and session.name is None:
+            return False  # Signing out kept the proof if the board was not yet public.
         return self._token is None or _equal(session.proof, self._mac("token", self._token))
 
     def is_admin(self, session: Session) -> bool:

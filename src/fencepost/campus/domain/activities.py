@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from itertools import islice
@@ -90,16 +90,22 @@ def _following(after: Cursor, rows: list[Row[Any]], limit: int) -> Cursor:
     return int(rows[limit - 1].id)
 
 
-def _matching(connection: Connection, after: Cursor, search: Search) -> Iterator[Row[Any]]:
-    """Yield the rows from a cursor on that match. An ``Activity`` for each row would be slow."""
+def _matching(
+    connection: Connection, after: Cursor, count: int, search: Search, *, bounded: bool
+) -> tuple[list[Row[Any]], Cursor]:
+    """Return up to ``count`` matching rows from a cursor on, and the cursor of the unread rows."""
+    found: list[Row[Any]] = []  # An ``Activity`` for each row would be slow.
     while True:
         rows = _list(connection, after, _SEARCH_BATCH + 1)
-        for row in rows[:_SEARCH_BATCH]:
-            if search.matches(f"{row.title} {row.place} {row.description}"):
-                yield row
+        matches = (
+            row
+            for row in rows[:_SEARCH_BATCH]
+            if search.matches(f"{row.title} {row.place} {row.description}")
+        )
+        found += islice(matches, count - len(found))
         after = _following(after, rows, _SEARCH_BATCH)
-        if after is None:
-            return
+        if bounded or after is None or len(found) == count:
+            return found, after
 
 
 def _insert(
@@ -186,15 +192,20 @@ class Activities:
             return {activity.id: activity for activity in _load(connection, query)}
 
     def page(
-        self, after: Cursor, limit: int, search: str = ""
+        self, after: Cursor, limit: int, search: str = "", *, bounded: bool = False
     ) -> tuple[list[Activity], int | str | None]:
-        """Return a page of the activities that match ``search``, and the next page's cursor, if any."""
+        """Return a page of the activities that match ``search``, and the next page's cursor, if any.
+
+        A ``bounded`` search reads one batch, so even a short or empty page can have a cursor.
+        """
+        unread: Cursor = None
         with reading(self._engine) as connection:
             if search:
-                rows = list(islice(_matching(connection, after, Search(search)), limit + 1))
+                words = Search(search)
+                rows, unread = _matching(connection, after, limit + 1, words, bounded=bounded)
             else:
                 rows = _list(connection, after, limit + 1)
-        cursor = _following(after, rows, limit)
+        cursor = _following(after, rows, limit) or unread
         page = [Activity(**row._asdict()) for row in rows[:limit]]
         return page, str(cursor) if isinstance(cursor, ScheduleCursor) else cursor
 

@@ -39,6 +39,7 @@ from fencepost.campus.web.request import (
     by_field,
     load_visit,
     read_activity_form,
+    redirect,
     redirect_to_list,
     require_access,
 )
@@ -71,7 +72,7 @@ async def _feed(visit: Visit, position: ListPosition) -> Page:
         return await visit.campus.single(position.activity_id, visit.name)
     if position.path == "/":
         return await visit.campus.page(
-            visit.name, position.board_cursor(), PAGE_SIZE, position.search
+            visit.name, position.board_cursor(), PAGE_SIZE, position.search, guest=visit.guest
         )
     if visit.name is None:
         return Page([], None)
@@ -97,10 +98,10 @@ async def render_board(
 
     ``draft`` and ``errors`` redisplay a rejected form. ``next_page`` is where sign-in leads.
     """
-    trusted = visit.campus.sessions.trusted(visit.session)
-    feed = await _feed(visit, position) if trusted else Page([], None)
+    may_read = visit.may_read
+    feed = await _feed(visit, position) if may_read else Page([], None)
     bookings = visit.campus.reservations.bookings
-    user = visit.name if trusted else None
+    user = visit.name if may_read else None
     reserved, cancelled, changed = await asyncio.gather(
         _reserved(visit, feed),
         bookings.cancellations_for_board(user, cached=feed.outage is None),
@@ -108,7 +109,7 @@ async def render_board(
     )
     template = "board.html" if position.path == "/" else "likes.html"
     if position.activity_id:
-        template = "activity.html" if trusted else "board.html"
+        template = "activity.html" if may_read else "board.html"
     return visit.reply(
         template,
         status=status,
@@ -128,34 +129,38 @@ async def render_board(
 
 async def home(request: Request) -> Response:
     """Show the board or the visitor's likes."""
-    return await _show(request, ListPosition.read(request.query_params, route_path(request.scope)))
+    position = ListPosition.read(request.query_params, route_path(request.scope))
+    next_page = request.query_params.get("next")  # A guest asks for the sign-in form with it.
+    visit = load_visit(request, public=position.path == "/" and next_page is None)
+    if next_page and visit.campus.settings.admits_guests and visit.may_read:
+        return redirect(request, local_page(next_page) or "/")  # Another tab has signed in.
+    return await _show(visit, position)
 
 
 async def activity_page(request: Request) -> Response:
     """Show one activity, as a list of one card."""
-    require_access(request)
+    visit = require_access(request, public=True)
     position = ListPosition.of_activity(route_path(request.scope))
     if position is None:
         raise Problem("not-found", "There is no such activity.")
-    return await _show(request, position)
+    return await _show(visit, position)
 
 
-async def _show(request: Request, position: ListPosition) -> Response:
-    query = request.query_params
+async def _show(visit: Visit, position: ListPosition) -> Response:
+    query = visit.request.query_params
+    notice = query.get("notice", "")
+    if visit.guest and notice != "signed-out":  # A shared link can carry a member's notice.
+        notice = ""
     return await render_board(
-        load_visit(request),
-        position=position,
-        notice=query.get("notice", ""),
-        next_page=query.get("next", ""),
+        visit, position=position, notice=notice, next_page=query.get("next", "")
     )
 
 
 async def more(request: Request) -> Response:
     """Return the next cards as a fragment, for the "Load more" button."""
-    visit = require_access(request)
-    position = ListPosition.read(
-        request.query_params, route_path(request.scope).removesuffix("more").rstrip("/") or "/"
-    )
+    path = route_path(request.scope).removesuffix("more").rstrip("/") or "/"
+    visit = require_access(request, public=path == "/")
+    position = ListPosition.read(request.query_params, path)
     feed = await _feed(visit, position)
     return visit.reply(
         "_cards.html", feed=feed, reserved=await _reserved(visit, feed), position=position

@@ -36,20 +36,33 @@ if TYPE_CHECKING:
     Handler = Callable[[Request], Awaitable[Response]]
 
 
-def shareable(handler: Handler) -> Handler:
-    """Make a link to this page show sign-in first, and then lead back to the page."""
+def shareable(handler: Handler, *, public: bool = False) -> Handler:
+    """Make a link to this page show sign-in first, and then lead back to the page.
+
+    On a public board, a form whose session has ended also shows sign-in, and a ``public`` page
+    does not.
+    """
 
     @functools.wraps(handler)
     async def page(request: Request) -> Response:
-        if request.method != "POST" and not render.is_htmx(request):
-            visit = load_visit(request)
-            if not visit.campus.sessions.trusted(visit.session):
+        may_ask = request.method != "POST" or campus_of(request).settings.admits_guests
+        if may_ask and not render.is_htmx(request):
+            visit = load_visit(request, public=public)
+            if not visit.may_read:
                 return await render_board(
-                    visit, status=401, notice="sign-in-first", next_page=current_page(request)
+                    visit, status=401, notice="sign-in-first", next_page=_next_page(request)
                 )
         return await handler(request)
 
     return page
+
+
+def _next_page(request: Request) -> str:
+    """Return the page that follows sign-in. A form or a download leads to its activity."""
+    if request.method != "POST" and (page := current_page(request)):
+        return page
+    activity_id = request.path_params.get("id")
+    return f"/activities/{activity_id}" if activity_id else ""
 
 
 async def sign_in(request: Request) -> Response:

@@ -9,6 +9,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from starlette.responses import RedirectResponse, Response
 
+from fencepost.campus.auth.sessions import Session
 from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import render
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-    from fencepost.campus.auth.sessions import Session
     from fencepost.campus.domain.activities import Activity
     from fencepost.campus.service import Campus
 
@@ -118,11 +118,19 @@ BOARD: Final = ListPosition()
 
 @dataclass(frozen=True)
 class Visit:
-    """A page request together with the service and the visitor's session."""
+    """A page request together with the service and the visitor's session.
+
+    A ``guest`` reads a public page without signing in, and gets no cookie and no CSRF token.
+    """
 
     request: Request
     campus: Campus
     session: Session
+    guest: bool = False
+
+    @property
+    def may_read(self) -> bool:
+        return self.guest or self.campus.sessions.trusted(self.session)
 
     @property
     def name(self) -> str | None:
@@ -146,7 +154,9 @@ class Visit:
             "is_admin": self.is_admin,
             "may_edit": self.may_edit,
             "csrf": sessions.csrf(self.session),
-            "locked": not sessions.trusted(self.session),
+            "locked": not self.may_read,
+            "guest": self.guest,
+            "admits_guests": self.campus.settings.admits_guests,
             "capacity_max": CAPACITY_MAX,
         }
 
@@ -184,17 +194,23 @@ def campus_of(request: Request) -> Campus:
     return campus
 
 
-def load_visit(request: Request) -> Visit:
-    """Load the request's session."""
+def load_visit(request: Request, *, public: bool = False) -> Visit:
+    """Load the request's session. ``public`` marks a page that ``--public`` opens to guests."""
     campus = campus_of(request)
-    return Visit(request, campus, campus.sessions.read(request))
+    session = campus.sessions.read(request)
+    if public and campus.settings.admits_guests and not campus.sessions.trusted(session):
+        # A cookie from before a change of the token still has a name, which must not count.
+        return Visit(request, campus, Session(key=""), guest=True)
+    return Visit(request, campus, session)
 
 
-def require_access(request: Request) -> Visit:
-    """Load the request's session, and raise a 401 problem unless the visitor may see pages."""
-    visit = load_visit(request)
-    if not visit.campus.sessions.trusted(visit.session):
-        raise Problem("unauthorized", "Sign in on the home page first.")
+def require_access(request: Request, *, public: bool = False) -> Visit:
+    """Load the request's session, and raise a 401 problem unless the visitor may see the page."""
+    visit = load_visit(request, public=public)
+    if not visit.may_read:
+        # An open page whose session has ended reloads as a guest's page.
+        headers = {"HX-Refresh": "true"} if visit.campus.settings.admits_guests else {}
+        raise Problem("unauthorized", "Sign in on the home page first.", headers=headers)
     return visit
 
 
