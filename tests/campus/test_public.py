@@ -27,7 +27,7 @@ from support.until import until
 TOKEN = "service-token"
 MEMBER = "member-4409"
 PAGE = "/activities/12"
-PUBLIC = {"/", "/more", "/activities/{id}"}
+PUBLIC = {"/", "/more", "/activities/{id}", "/activities/{id}/calendar.ics"}
 # These must show no activity, unless they are public.
 ALWAYS_ANSWER = {
     "/",

@@ -12,7 +12,7 @@ from starlette.types import ASGIApp
 
 from fencepost.campus.api.openapi import OPERATIONS
 from fencepost.campus.api.operations import routes
-from fencepost.campus.pages import board, hot, seats, sign_in
+from fencepost.campus.pages import board, calendar, hot, seats, sign_in
 from fencepost.campus.pages.sign_in import shareable
 from fencepost.campus.settings import Settings
 from fencepost.campus.startup import open_campus
@@ -27,6 +27,7 @@ PAGES = [
     Route("/pulse", board.pulse),
     Route("/activities", shareable(board.create), methods=["POST"]),
     Route("/activities/{id}", shareable(board.activity_page, public=True)),
+    Route("/activities/{id}/calendar.ics", shareable(calendar.download, public=True)),
     Route("/activities/{id}/like", shareable(board.like), methods=["POST"]),
     Route("/activities/{id}/edit", shareable(board.edit), methods=["GET", "POST"]),
     Route("/activities/{id}/delete", shareable(board.delete), methods=["GET", "POST"]),

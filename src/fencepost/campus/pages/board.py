@@ -26,6 +26,7 @@ from starlette.responses import Response
 from fencepost.campus.domain.activities import Activity
 from fencepost.campus.domain.edits import EditConflict, digest
 from fencepost.campus.domain.schedule import ScheduleCursor
+from fencepost.campus.pages import calendar
 from fencepost.campus.problems import KINDS, Problem, to_problem
 from fencepost.campus.service import Card, Page
 from fencepost.campus.web import fragments, render
@@ -117,6 +118,7 @@ async def render_board(
         reserved=reserved,
         cancelled=cancelled,
         changed=changed,
+        has_calendar=calendar.is_available(),
         next_page=local_page(next_page or ("" if position == BOARD else position.url())),
         position=position,
         notice=NOTICES.get(notice, ""),
