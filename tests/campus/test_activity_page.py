@@ -2,15 +2,18 @@
 
 import re
 from dataclasses import replace
+from datetime import UTC, datetime
 from html import unescape
 
 import pytest
+from sqlalchemy import update
 
 from campus.running import Forms, campus, like_state, open_app
 from campus.test_descriptions import listed
 from campus.test_ends import recorded
 from campus.test_pages import HTMX, as_browser, sign_in
 from campus.test_seats import make
+from fencepost.campus.domain.tables import seats
 from fencepost.campus.web.links import linkify
 
 PAGE = "/activities/12"
@@ -73,6 +76,32 @@ def test_only_web_addresses_become_links(text, links):
     plain = link.sub(r"\1", html)
     assert "<" not in plain
     assert unescape(plain) == text
+
+
+async def test_page_shows_the_visitors_own_seat_and_the_board_does_not_read_it(api, monkeypatch):
+    monkeypatch.setattr("fencepost.campus.domain.bookings.OPTIONAL_TIMEOUT", 60)
+
+    async def label():
+        return re.search('class="secondary book"[^>]*>([^<]*)', (await api.get(PAGE)).text)[1]
+
+    await sign_in(as_browser(api))
+    await api.put(f"/api{PAGE}/seats/bob")
+    assert await label() == "Book a seat"
+    await api.put(f"/api{PAGE}/seats/ada")
+    assert await label() == "Confirm your seat"
+    await api.put(f"/api{PAGE}/seats/ada/confirmation")
+    assert await label() == "Your seat"
+    with recorded(campus(api).engine) as queries:
+        await api.get("/")
+    assert "campus_seats.until" not in str(queries)
+    await api.delete(f"/api{PAGE}/seats/ada")
+    assert await label() == "Book a seat"
+    await api.put(f"/api{PAGE}/seats/ada")
+    with campus(api).engine.begin() as connection:
+        connection.execute(update(seats).values(until=datetime(2020, 1, 1, tzinfo=UTC)))
+    with recorded(campus(api).engine) as queries:
+        assert await label() == "Book a seat"
+    assert "campus_seats.until" in str(queries)
 
 
 async def test_every_list_links_to_the_page(api):

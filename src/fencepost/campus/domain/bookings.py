@@ -21,6 +21,7 @@ from fencepost.campus.domain import change_notices
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.catalogue import CACHE_LIMITS
 from fencepost.campus.domain.change_notices import ChangeNotice
+from fencepost.campus.domain.seats import find as find_seat
 from fencepost.campus.domain.tables import USER_MAX, activities, seats
 from fencepost.campus.logs import log
 from fencepost.errors import FencepostError
@@ -93,6 +94,15 @@ class Bookings:
 
         counts = ids and await _for_board(self._counts, ",".join(map(str, ids)), load, cached)
         return dict(zip(ids, counts, strict=False))
+
+    async def seat_state(self, activity_id: int, user: str) -> str | None:
+        """Return ``held`` or ``taken``, or None if the user has no seat or SQL is unavailable."""
+        work = partial(find_seat, activity_id=activity_id, user=user)
+        read = asyncio.to_thread(transact, self._engine, work, write=False)
+        seat = await _optional("reading the visitor's seat", read)
+        if seat is None or (seat.until and seat.until <= datetime.now(UTC)):
+            return None
+        return seat.state
 
     async def seats_changed(self) -> None:
         """Make the board show a booking or its cancellation."""

@@ -108,14 +108,18 @@ async def render_board(
         bookings.cancellations_for_board(user, cached=feed.outage is None),
         bookings.changes_for_board(user, cached=feed.outage is None),
     )
+    own_seat = None
     template = "board.html" if position.path == "/" else "likes.html"
     if position.activity_id:
         template = "activity.html" if may_read else "board.html"
+        if user and reserved.get(position.activity_id):
+            own_seat = await bookings.seat_state(position.activity_id, user)
     return visit.reply(
         template,
         status=status,
         feed=feed,
         reserved=reserved,
+        own_seat=own_seat,
         cancelled=cancelled,
         changed=changed,
         has_calendar=calendar.is_available(),
