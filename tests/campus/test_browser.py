@@ -737,3 +737,25 @@ def test_heart_that_a_poll_has_replaced_stays_on_the_activity_page(visit, servic
         visitor.like_button(item).click()
         expect(visitor.page.get_by_text("Sign in to like an activity.")).to_be_visible()
         expect(visitor.page).to_have_title("Tea on the roof · campus")
+
+
+def test_end_follows_the_start_until_it_is_edited(visit, service, item) -> None:
+    times = {"starts_at": "2150-05-15T12:00:00Z", "ends_at": "2150-05-18T12:00:00Z"}
+    with visit() as visitor, service.client() as client:
+        client.patch(f"/api/activities/{item}", json=times).raise_for_status()
+        visitor.sign_in("mover")
+        page = visitor.page
+        page.goto(f"{service.url}/activities/{item}/edit")
+        start = page.get_by_label("When")
+        end = page.get_by_label("Until")
+        start.fill("")
+        start.fill("2150-05-08T10:00")
+        expect(end).to_have_value("2150-05-11T10:00")
+        page.get_by_role("button", name="Save").click()
+        expect(page.get_by_text("Your changes were saved.")).to_be_visible()
+        for typed in ("2150-05-30T09:00", ""):
+            page.goto(f"{service.url}/activities/{item}/edit")
+            expect(end).to_have_value("2150-05-11T10:00")
+            end.fill(typed)
+            start.fill("2150-05-22T10:00")
+            expect(end).to_have_value(typed)

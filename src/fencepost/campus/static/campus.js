@@ -32,6 +32,20 @@ if (left) {
   tick();
 }
 
+// The end follows the start until the end itself is edited. The form's times have no zone, so an
+// activity keeps its hours across a change of the clocks.
+const starts = document.getElementById("f-starts_at");
+const ends = document.getElementById("f-ends_at");
+const duration = ends?.valueAsNumber - starts?.valueAsNumber;
+if (duration > 0) {
+  let followed = ends.value;
+  starts.addEventListener("input", () => {
+    if (!starts.value || ends.value !== followed) return;
+    ends.valueAsNumber = starts.valueAsNumber + duration;
+    followed = ends.value;
+  });
+}
+
 // A hidden page does not poll. It catches up once it is visible again.
 document.addEventListener("htmx:beforeRequest", (event) => {
   if (document.hidden && event.detail.pathInfo.requestPath.endsWith("/pulse")) event.preventDefault();
