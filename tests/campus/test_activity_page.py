@@ -66,6 +66,17 @@ async def test_page_names_the_activity_and_keeps_its_text_as_text(api):
             "👉https://a.example👈 https://b.example/c✨",
             ["https://a.example", "https://b.example/c"],
         ),
+        ("点击https://a.example/form报名", ["https://a.example/form"]),
+        ("点击https://a.example/b_(c)?d=1,然后", ["https://a.example/b_(c)?d=1"]),
+        ("詳細は https://a.example:8443をご覧ください", ["https://a.example:8443"]),
+        (
+            "见https://a.example和https://b.example/c吧",
+            ["https://a.example", "https://b.example/c"],
+        ),
+        ("点击https://a.example/wiki/点赞", ["https://a.example/wiki/点赞"]),
+        ("见 https://a.example/wiki/C语言 好", ["https://a.example/wiki/C语言"]),
+        ("https://a.example/s?q=2024年", ["https://a.example/s?q=2024年"]),
+        ("https://www.abc中文.example/", ["https://www.abc中文.example/"]),
         ("javascript:a() ftp://a.example www.example.org a@example.org https:// http://.", []),
     ],
 )

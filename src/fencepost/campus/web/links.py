@@ -15,11 +15,19 @@ _CHARACTER: Final = (
     r'[^\s<>"`()\[\]«»\u200b-\u200f\u2014-\u2026\u3001-\u3003\u3008-\u3011\uff01-\uff1f'
     r"\u2600-\u27bf\u2b00-\u2bff\U0001f000-\U0001faff]"
 )
-_ADDRESS: Final = re.compile(
-    r"((?ai:\bhttps?)://(?=[\w\[])"
-    rf"(?:{_CHARACTER}|\({_CHARACTER}*\)|\[{_CHARACTER}*\])+"  # Brackets count only in pairs.
-    r"(?<![.,;:!?'*]))"  # Final punctuation belongs to the sentence.
+_SCHEME: Final = r"(?ai:\bhttps?)://(?=[\w\[])"
+_PART: Final = rf"(?:{_CHARACTER}|\({_CHARACTER}*\)|\[{_CHARACTER}*\])"  # Brackets come in pairs.
+# Chinese and Japanese have no spaces, but their words also occur in paths, as in /wiki/C语言. Such
+# a word therefore ends an address only after its host, or if one also precedes the address.
+_CJK: Final = r"[\u3005\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uff66-\uff9f]"
+_BEFORE_CJK: Final = rf"(?=[,;!]?{_CJK})"
+_HOST_ONLY: Final = (
+    rf"{_SCHEME}(?ai:[\w.-]+\.(?:[a-z]{{2,}}|\d+)(?::\d+)?){_BEFORE_CJK}"
+    r"(?![\w-]*\.[a-z])"  # Otherwise the word is part of the host name.
 )
+_BETWEEN_WORDS: Final = rf"(?<={_CJK}){_SCHEME}(?:(?!{_CJK}){_PART})+(?<=[0-9A-Za-z)]){_BEFORE_CJK}"
+_WHOLE: Final = rf"{_SCHEME}{_PART}+(?<![.,;:!?'*])"  # Final punctuation belongs to the sentence.
+_ADDRESS: Final = re.compile(f"({_HOST_ONLY}|{_BETWEEN_WORDS}|{_WHOLE})")
 _LINK: Final = Markup('<a href="{0}" rel="nofollow noopener">{0}</a>')
 
 
