@@ -739,6 +739,26 @@ def test_heart_that_a_poll_has_replaced_stays_on_the_activity_page(visit, servic
         expect(visitor.page).to_have_title("Tea on the roof · campus")
 
 
+def test_guest_signs_in_from_a_heart_and_is_a_guest_again_after_the_session(visit, serve) -> None:
+    token = "a-long-enough-token"
+    url = serve(FENCEPOST_PUBLIC="1", FENCEPOST_TOKEN=token).url
+    with visit(viewport=PHONE, reduced_motion="reduce", clock=True, allow_errors=True) as visitor:
+        page = visitor.page
+        page.goto(f"{url}/activities/12")
+        assert (overflow(page), page.context.cookies()) == (0, [])
+        visitor.like_button(12).click()
+        page.get_by_label("Your name").fill("noor")
+        page.get_by_label("Access token").fill(token)
+        page.get_by_role("button", name="Sign in").click()
+        page.wait_for_url(f"{url}/activities/12#activity-12")
+        visitor.like_button(12).click()
+        visitor.wait_for_like(12, True, "1")
+        page.context.clear_cookies()
+        visitor.skip_to_next_poll()
+        visitor.wait_for_like(12, False, "1")
+        expect(page.get_by_role("link", name="Sign in")).to_be_visible()
+
+
 def test_end_follows_the_start_until_it_is_edited(visit, service, item) -> None:
     times = {"starts_at": "2150-05-15T12:00:00Z", "ends_at": "2150-05-18T12:00:00Z"}
     with visit() as visitor, service.client() as client:

@@ -66,8 +66,9 @@ def settings(settings, mode, public, request):
 
 
 @pytest.fixture
-async def api(api):
+async def api(api, monkeypatch):
     """The service's client, after a member has liked and booked the activity."""
+    monkeypatch.setattr("fencepost.campus.domain.bookings.OPTIONAL_TIMEOUT", 60)
     api.headers["Authorization"] = f"Bearer {TOKEN}"
     for kind in ("likes", "seats"):
         (await api.put(f"/api{PAGE}/{kind}/{MEMBER}")).raise_for_status()

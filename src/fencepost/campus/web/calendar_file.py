@@ -45,4 +45,4 @@ def write(activity: Activity, url: str) -> bytes:
     event.add_component(alarm)
     calendar = Calendar(prodid="-//fencepost//campus//EN", version="2.0")
     calendar.add_component(event)
-    return calendar.to_ical()
+    return bytes(calendar.to_ical())
