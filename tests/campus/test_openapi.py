@@ -25,6 +25,7 @@ PAGES = {
     ("GET", "/hot"),
     ("GET", "/likes/more"),
     ("GET", "/activities/{id}"),
+    ("GET", "/activities/{id}/calendar.ics"),
     ("GET", "/activities/{id}/delete"),
     ("GET", "/activities/{id}/edit"),
     ("POST", "/activities/{id}/edit"),
