@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from fencepost._core import commands
-from fencepost._core.keys import escape, like_shard, unescape
+from fencepost._core.keys import escape, escape_glob, like_shard, unescape
 from fencepost._core.port import Port
-from fencepost.dashboard.queries.discovery import escape_glob
 from fencepost.doctor.findings import Finding
 from fencepost.doctor.node import Node, decode
 from fencepost.errors import Denied, ServerError

@@ -7,10 +7,9 @@ from typing import Final
 
 from fencepost._context import ClientContext
 from fencepost._core import commands
-from fencepost._core.keys import escape
+from fencepost._core.keys import escape, escape_glob
 
 _PAGE_SIZE: Final = 1000
-_GLOB_SPECIAL: Final = re.compile(r"[\\*?\[\]]")
 # The key suffixes that reveal an object of each kind. ``fencepost._core.keys`` defines them.
 _SUFFIXES: Final = {
     "jobs": "bqwk",
@@ -21,11 +20,6 @@ _SUFFIXES: Final = {
     "cache": "EQX",
 }
 _KEY: Final = re.compile(r"(?P<kind>\w+):(?P<name>[^}]+)\}:(?P<suffix>\w)")
-
-
-def escape_glob(text: str) -> str:
-    """Return the SCAN pattern that matches exactly this text."""
-    return _GLOB_SPECIAL.sub(r"\\\g<0>", text)
 
 
 class Discovery:

@@ -12,12 +12,11 @@ from urllib.parse import unquote
 
 from fencepost._context import ClientContext
 from fencepost._core import commands
-from fencepost._core.keys import cache_prefix
+from fencepost._core.keys import cache_prefix, escape_glob
 from fencepost._core.port import Port
 from fencepost._core.serialization.call_keys import encode_argument
 from fencepost.cache.arguments import MAX_KEY_CHARS
 from fencepost.cache.format import MAX_VALUE_OFFSET, Unreadable, decode_metadata
-from fencepost.dashboard.queries.discovery import escape_glob
 from fencepost.errors import FencepostError
 
 _MAX_SCANS: Final = 100
