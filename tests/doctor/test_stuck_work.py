@@ -140,13 +140,14 @@ def test_late_jobs_name_the_oldest_running_job_unless_one_started_recently(queue
     assert "no job runs" in stuck()
 
 
-@pytest.mark.parametrize(("limit", "blocked"), [("c:t::1:0", True), ("r:t::1:86400000", False)])
+@pytest.mark.parametrize(("limit", "blocked"), [("c:t:ann:1:0", True), ("r:t::1:86400000", False)])
 def test_long_job_is_blamed_for_a_concurrency_limit_only(queue, stuck, limit, blocked):
     queue.start("hung", limits=limit)
     queue.add_late(limits=limit)
     assert not queue.take(queue.worker)
     queue.polled()
-    assert ("jobs show mail hung" in stuck()) == blocked
+    text = stuck()
+    assert ("jobs show mail hung" in text) == ("limits: 't (1 at once)'" in text) == blocked
 
 
 def test_running_job_of_a_silent_worker_is_named(queue, stuck):
@@ -162,6 +163,17 @@ def test_error_is_one_escaped_line_without_sql_and_stays_a_note(queue, stuck):
     assert "Task 'task' failed" in line
     assert line.endswith(r"OperationalError: gone\n\x1b[2J")
     assert "jobs show mail a" in fix
+
+
+def test_error_omits_the_password_of_a_url_and_the_values_of_a_key(queue, stuck):
+    queue.end("a", "R", "OSError: 401 for https://bot:secret@api/x\nDETAIL:  Key (name)=(ann)")
+    assert stuck().splitlines()[0].endswith("OSError: 401 for https://***@api/x")
+
+
+def test_late_jobs_name_a_silent_worker(queue, stuck):
+    queue.polled(-HOUR // 2)
+    queue.add_late()
+    assert "Its last worker, web1, has ended or is frozen" in stuck()
 
 
 def test_lost_job_is_found_behind_delayed_jobs(client, queue, stuck):

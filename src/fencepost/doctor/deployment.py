@@ -99,7 +99,8 @@ def _connection_failure(error: FencepostError) -> Finding:
     elif _HANG_UP.search(str(error)):
         fix += (
             " A proxy such as twemproxy hangs up on commands that it does not know, so connect to "
-            "the server itself. A port that expects TLS hangs up too, and needs rediss://."
+            "the server itself. A port that expects TLS hangs up too, and needs rediss://. "
+            "So can a server that has reached its maxclients."
         )
     return Finding("danger", "connection", str(error), fix)
 

@@ -18,6 +18,7 @@ from fencepost.errors import FencepostError
 _MAX_SCANS: Final = 50
 _KEYS_PER_SCAN: Final = 1000
 _MAX_MEASURED: Final = 100  # For each kind, because a hosted server may bill every command.
+_CHECK_NAMESPACE: Final = "check --namespace, or in Django the namespace in OPTIONS."
 
 
 class _Kind(NamedTuple):
@@ -53,13 +54,13 @@ async def estimate_keys(node: Node, namespace: str) -> list[Finding]:
         notes.append(size_note(kind.name, usage.keys, "key", usage.size, kind.features))
     if keys and not notes:
         text = f"The server has keys, but none were found in the namespace {namespace!r}."
-        fix = "If the application is already running, check --namespace."
+        fix = f"If the application is already running, {_CHECK_NAMESPACE}"
         if scale > 1:
             text = (
                 f"A sample of {len(keys):,} of the server's keys has none in the namespace "
                 f"{namespace!r}. It can miss a namespace that has few keys."
             )
-            fix = "Only if the application should have many keys, check --namespace."
+            fix = f"Only if the application should have many keys, {_CHECK_NAMESPACE}"
         notes.append(Finding("note", "namespace", text, fix))
     return notes
 

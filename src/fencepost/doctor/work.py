@@ -6,6 +6,7 @@ therefore return symptoms, which only the operator's ``--max-late`` turns into w
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from shlex import quote
@@ -31,6 +32,8 @@ from fencepost.jobs.protocol import server_time_ms
 
 _MAX_READ: Final = 1_000  # Queues, and locks of each kind.
 _MAX_ERROR: Final = 200  # Characters.
+_LIMIT_KEY: Final = re.compile(r"\[.*\]", re.DOTALL)  # It is made from a job's arguments.
+_CREDENTIALS: Final = re.compile(r"(?<=://)[^\s/@]+@")
 _START: Final = (
     "Start a worker of this queue with this server, database number and namespace: "
     "`fencepost jobs work MODULE:NAME`, or in Django `manage.py fencepost_worker`."
@@ -104,11 +107,15 @@ def _waiting_jobs(row: QueueReport, running: RunningJobs | None, hint: str) -> I
         show = f"Run `fencepost jobs show {name} {quote(running.id)}`. {_RESTART}"
     if row.stuck and row.paused:
         fix = (
-            f"Find out why it was paused. If that is resolved, run `fencepost jobs resume {name}`."
+            f"Find out why it was paused. If that is resolved, run `fencepost jobs resume {name}`. "
+            "If the queue is retired, purge its jobs."
         )
         yield symptom("paused queues", row.late, f"{text}, because {row.stuck}.", fix)
     elif row.stuck:
         text += f", because {row.stuck}.{hint}{oldest}"
+        if row.workers and not running:
+            last = min(row.workers, key=row.workers.__getitem__)
+            text += f" Its last worker, {last}, has ended or is frozen."
         yield symptom("queues without a worker", row.late, text, f"{_START} {show}".strip())
     elif running and not row.active_workers:
         silence = min([running.shortest, *row.workers.values()])
@@ -117,7 +124,8 @@ def _waiting_jobs(row: QueueReport, running: RunningJobs | None, hint: str) -> I
         yield symptom("queues without a worker", silence, text, fix)
     elif _waits_for_slots(row) and running:
         text += f", although a worker polls. Every running job has taken {duration(running.shortest)} or more."
-        text += f" Full limits: {some(row.full_limits)}." if row.full_limits else ""
+        if limits := sorted({_LIMIT_KEY.sub("", limit) for limit in row.full_limits}):
+            text += f" Full limits: {some(limits)}."
         yield symptom("blocked queues", min(row.late, running.shortest), text + oldest, show)
     elif row.waiting > row.limited:
         text += (
@@ -169,7 +177,9 @@ def _failures(row: QueueReport, causes: list[Cause]) -> Iterator[Symptom]:
 
 
 def _describe(cause: Cause) -> str:
-    error = without_sql(cause.reason)
+    """Describe an error for a deploy's log, without PostgreSQL's quoted values or a URL's password."""
+    error = without_sql(cause.reason).partition("\nDETAIL:")[0]
+    error = _CREDENTIALS.sub("***@", error)
     error = error if len(error) <= _MAX_ERROR else f"{error[:_MAX_ERROR]}..."
     when = "" if cause.age is None else f" {duration(cause.age)} ago"
     event = "cannot run" if cause.cannot_run else f"failed{when}"

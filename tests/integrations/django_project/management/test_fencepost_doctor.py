@@ -12,6 +12,7 @@ from django.conf import settings
 from django.core.management import CommandError, call_command
 from django.db import connection
 
+from fencepost._core.keys import lock_keys
 from fencepost.cli import main
 from fencepost.integrations.django import get_client, outbox
 from support.servers.valkey import ServerProcess
@@ -65,7 +66,7 @@ def test_feature_that_was_added_without_migrate_is_a_danger(
 
 
 @pytest.mark.usefixtures("empty_folder")
-def test_advice_works_with_the_printed_options_and_has_no_password(configure, client):
+def test_advice_works_as_printed_and_has_no_password(configure, client):
     client.command("ACL", "SETUSER", "app", "on", ">hunter2", "~*", "&*", "+@all")
     options = {"namespace": client.namespace, "username": "app", "password": "hunter2"}
     configure(FENCEPOST={**settings.FENCEPOST, "OPTIONS": options})
@@ -76,8 +77,7 @@ def test_advice_works_with_the_printed_options_and_has_no_password(configure, cl
     text, _ = doctor()
     assert "hunter2" not in text
     command = re.search("`fencepost (jobs show .*)`", text)[1]
-    where = re.search("pass `(--url .*)`", text)[1]
-    assert "ZeroDivisionError" in CliRunner().invoke(main, shlex.split(f"{command} {where}")).output
+    assert "ZeroDivisionError" in CliRunner().invoke(main, shlex.split(command)).output
 
 
 def test_site_with_a_location_only_in_caches(configure, server_url, monkeypatch):
@@ -97,6 +97,18 @@ def test_separate_cache_server_is_checked_too(configure, tmp_path):
     text, passed = doctor()
     assert not passed
     assert "danger   connection  cache 'default': " in text
+
+
+def test_lock_of_a_cache_with_another_namespace_is_reported(configure, client, server_url):
+    namespace = f"{client.namespace}-cache"
+    cache = {"BACKEND": CACHE, "LOCATION": server_url, "OPTIONS": {"namespace": namespace}}
+    configure(CACHES={"default": cache})
+    keys = lock_keys(namespace, "feeds")
+    client.command("SET", keys.lock, "attempt 1 1000 host:42", "EX", 3600)
+    client.command("ZADD", keys.queue, 1, "waiter")
+    text, _ = doctor()
+    assert "cache 'default': Lock 'feeds': 1 waiting" in text
+    assert re.search(f"`fencepost locks --url .* --namespace {namespace}`", text)
 
 
 @pytest.mark.parametrize("value", ["soon", "-1", "nan"])

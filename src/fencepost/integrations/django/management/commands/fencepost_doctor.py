@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from argparse import ArgumentParser
 from dataclasses import asdict, replace
-from typing import Any
+from typing import Any, Final
 
 from django.apps import apps
 from django.conf import settings
@@ -24,6 +25,9 @@ from fencepost.integrations.django import clients
 from fencepost.integrations.django.apps import schemas_of
 from fencepost.integrations.django.checks import is_fencepost_backend
 from fencepost.wire.address import Address
+
+# The commands that take a server's address. `jobs work` gets it from the application instead.
+_COMMAND: Final = re.compile(r"`(fencepost (?!jobs work)(?:jobs|locks)\b[^`]*)`")
 
 
 class Command(BaseCommand):
@@ -56,14 +60,13 @@ class Command(BaseCommand):
             raise CommandError(f"{error}; install fencepost's sql extra") from error
         except (FencepostError, ImproperlyConfigured) as error:
             raise CommandError(printable(error)) from error
-        if any("`fencepost " in finding.fix for finding in findings):
-            findings.append(_command_line_note(client, findings))
         for alias, other in cache_servers:
             findings += [
                 replace(finding, node=f"cache {alias!r} {finding.node}".strip())
                 for finding in _check_server(other)
-                if "cache" in finding.features
+                if "cache" in finding.features or finding.check == "stuck"  # As of cache.lock().
             ]
+        findings += _command_line_note(findings)
         report = make_report(
             findings,
             client.namespace,
@@ -111,11 +114,17 @@ def _servers() -> list[tuple[str, Client]]:
 
 
 def _check_server(client: Client) -> list[Finding]:
+    """Check a server, and add its address to the advised commands, which do not read the settings."""
+    is_embedded = client.location.startswith("embedded:")
+    where = ["--url", client.location]
+    if is_embedded:
+        where = ["--data", client.location.removeprefix("embedded:")]
+    elif isinstance(address := client.endpoint, Address) and address.path and address.db:
+        where = ["--url", f"{client.location}?db={address.db}"]
+    options = shlex.join([*where, "--namespace", client.namespace])
     return [
-        replace(
-            finding, fix=finding.fix.replace("heck --namespace", "heck the namespace in OPTIONS")
-        )
-        for finding in check_client(client, embedded=client.location.startswith("embedded:"))
+        replace(finding, fix=_COMMAND.sub(lambda command: f"`{command[1]} {options}`", finding.fix))
+        for finding in check_client(client, embedded=is_embedded)
     ]
 
 
@@ -142,19 +151,10 @@ def _check_databases(tables: list[str], client: Client | None) -> list[Finding]:
     return findings
 
 
-def _command_line_note(client: Client, findings: list[Finding]) -> Finding:
-    """Say how to run the commands that other findings name. They do not read Django's settings."""
-    where = ["--url", client.location]
-    if client.location.startswith("embedded:"):
-        where = ["--data", client.location.removeprefix("embedded:")]
-    elif isinstance(address := client.endpoint, Address) and address.path and address.db:
-        where = ["--url", f"{client.location}?db={address.db}"]
-    text = "The `fencepost` command needs the cli extra, and does not read Django's settings."
-    fix = (
-        f"Install fencepost[cli], and pass `{shlex.join([*where, '--namespace', client.namespace])}`. "
-        "Add any user, password and TLS options to the URL."
-    )
+def _command_line_note(findings: list[Finding]) -> list[Finding]:
+    """Say what the commands that other findings name need, if there are any."""
     affected = {name for each in findings if "`fencepost " in each.fix for name in each.features}
-    return Finding(
-        "note", "commands", text, fix, tuple(name for name in FEATURES if name in affected)
-    )
+    text = "The `fencepost` command needs the cli extra, and does not read Django's settings."
+    fix = "Install fencepost[cli], and add any user, password and TLS options to --url."
+    features = tuple(name for name in FEATURES if name in affected)
+    return [Finding("note", "commands", text, fix, features)] if features else []
