@@ -324,8 +324,8 @@ async def test_copy_is_stored_again_but_not_written_through(
         assert omitted not in vars(copy)
     assert await rows.peek(outer.key())
     assert (await rows.write_through(inner.key(), copy, lambda _: None)).reason == "refused"
-    (record,) = caplog.records
-    assert f"because it lacks {omitted}; write a row that a session" in record.getMessage()
+    assert caplog.text.count(f"because it lacks {omitted}; write a row that a session") == 1
+    assert "session.refresh" not in caplog.text
 
 
 class Vote(MappedAsDataclass, Base):
@@ -335,18 +335,31 @@ class Vote(MappedAsDataclass, Base):
     author: Mapped[Author] = relationship(init=False, lazy="raise")
 
 
-def test_relationship_that_may_not_load_neither_refuses_a_copy_nor_raises(client, engine):
-    cache = client.cache("rows", ttl=3600, intent=600)
+def test_relationship_that_may_not_load_is_logged_instead_of_raised(client, engine, caplog):
+    cache = client.cache("votes", type=Vote, intent=600)
+    with Session(engine) as session:
+        session.execute(Vote.__table__.insert().values(id=1, author_id=1))
+        for _ in range(2):
+            assert not cache.write_through(1, session.get(Vote, 1), lambda _: None).published
+    assert caplog.text.count("cannot cache it: 'Vote.author' is not available") == 1
 
-    @cache.cached("vote")
-    def vote() -> Vote:
-        with Session(engine) as session:
-            session.execute(Vote.__table__.insert().values(id=1, author_id=1))
-            return session.get(Vote, 1)
 
-    assert cache.write_through(vote.key(), vote(), lambda _: None).published
-    typed = client.cache("votes", type=Vote, intent=600)
-    assert typed.write_through(1, vote(), lambda _: "saved").saved == "saved"
+class Thread(Base):
+    __tablename__ = "threads"
+    id: Mapped[int] = mapped_column(ForeignKey(Author.id), primary_key=True)
+    note: Mapped[str | None]
+    articles: Mapped[list[Article]] = relationship(
+        primaryjoin="Thread.id == foreign(Article.author_id)", viewonly=True
+    )
+
+
+async def test_advice_leaves_a_filtered_collection_alone(async_client, session, caplog):
+    await session.execute(Thread.__table__.insert().values(id=1))
+    public = joinedload(Thread.articles.and_(Article.title == "public"))
+    thread = await session.get(Thread, 1, options=[public])
+    session.expire(thread, ["note"])
+    await async_client.cache("threads", type=Thread).set(1, thread)
+    assert "session.refresh(row, ['note'])" in caplog.text
 
 
 def test_copy_that_has_lost_a_column_since_is_not_stored_again(client, engine):

@@ -130,9 +130,8 @@ def omitted_by_copy(state: Any, fields: Iterable[str]) -> set[str]:
     stored = getattr(state, "fencepost_stored", None)
     if stored is None or state.session_id:
         return set()
-    never_loaded = [link.key for link in state.mapper.relationships if link.lazy == "raise"]
     unloaded: set[str] = state.unloaded.intersection(_to_load(state, fields))
-    return unloaded.difference(stored, never_loaded)
+    return unloaded.difference(stored)
 
 
 def _to_load(state: Any, fields: Iterable[str]) -> list[str]:
@@ -145,13 +144,20 @@ def _to_load(state: Any, fields: Iterable[str]) -> list[str]:
 
 
 def is_unloaded_error(error: BaseException) -> bool:
-    """Return whether a row has raised an error because it cannot or may not load an attribute."""
+    """Return whether a row cannot or may not load an attribute. The second case is logged once."""
     if "sqlalchemy.orm" not in sys.modules:
         return False
     from sqlalchemy.exc import InvalidRequestError
     from sqlalchemy.orm.exc import DetachedInstanceError
 
+    if isinstance(error, InvalidRequestError):
+        _warn_of_forbidden_load(str(error))
     return isinstance(error, DetachedInstanceError | InvalidRequestError)
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_forbidden_load(error: str) -> None:
+    warn_after_load("write_through has saved a row, but cannot cache it: %s", error)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -235,18 +241,23 @@ def warn_of_missing_columns(state: Any) -> None:
     mapper = state.mapper
     # Other writes need the earlier columns. A refresh without names would drop lazy relationships.
     names = sorted(name for name in _default_columns(mapper)[0] if _is_reported(state, name))
-    for link in mapper.relationships:
-        if link.lazy in _EAGER or link.key in state.dict:  # Its foreign key may have changed.
-            names.append(link.key)
+    names += [link.key for link in mapper.relationships if _needs_refresh(state, link)]
     warn_after_load(
         "a %s row for a cache or a job lacks the columns %s, as it can after a flush or a commit. "
-        "Its copies can raise for them, and write_through does not cache it; call "
-        "session.refresh(row, %s) first, with await on an AsyncSession. "
-        "Also list any other relationship that its readers use",
+        "Its copies can raise for them, and write_through does not cache it; flush, and then call "
+        "session.refresh(row, %s), with await on an AsyncSession. "
+        "Also load any relationship that it lacks and its readers use",
         state.class_.__name__,
         ", ".join(sorted(missing)),
         names,
     )
+
+
+def _needs_refresh(state: Any, link: Any) -> bool:
+    """Return whether readers would miss a relationship, or get that of an old foreign key."""
+    if link.key not in state.dict:
+        return link.lazy in _EAGER
+    return not link.uselist and link.lazy != "noload"  # A collection would lose its query's filter.
 
 
 def warn_of_partial_copy(state: Any, omitted: set[str]) -> None:
