@@ -166,8 +166,8 @@ def test_error_is_one_escaped_line_without_sql_and_stays_a_note(queue, stuck):
 
 
 def test_error_omits_the_password_of_a_url_and_the_values_of_a_key(queue, stuck):
-    queue.end("a", "R", "OSError: 401 for https://bot:secret@api/x\nDETAIL:  Key (name)=(ann)")
-    assert stuck().splitlines()[0].endswith("OSError: 401 for https://***@api/x")
+    queue.end("a", "R", "OSError: 401 for https://bot:p@s/s@api/x?key=1\nDETAIL:  Key (name)=(ann)")
+    assert stuck().splitlines()[0].endswith("OSError: 401 for https://***@api/x?***")
 
 
 def test_late_jobs_name_a_silent_worker(queue, stuck):

@@ -33,7 +33,8 @@ from fencepost.jobs.protocol import server_time_ms
 _MAX_READ: Final = 1_000  # Queues, and locks of each kind.
 _MAX_ERROR: Final = 200  # Characters.
 _LIMIT_KEY: Final = re.compile(r"\[.*\]", re.DOTALL)  # It is made from a job's arguments.
-_CREDENTIALS: Final = re.compile(r"(?<=://)[^\s/@]+@")
+_CREDENTIALS: Final = re.compile(r"(?<=://)\S+(?=@)")
+_QUERY: Final = re.compile(r"(?<=\?)\w+=\S+")
 _START: Final = (
     "Start a worker of this queue with this server, database number and namespace: "
     "`fencepost jobs work MODULE:NAME`, or in Django `manage.py fencepost_worker`."
@@ -177,9 +178,9 @@ def _failures(row: QueueReport, causes: list[Cause]) -> Iterator[Symptom]:
 
 
 def _describe(cause: Cause) -> str:
-    """Describe an error for a deploy's log, without PostgreSQL's quoted values or a URL's password."""
+    """Describe an error for a deploy's log, without PostgreSQL's quoted values or a URL's secrets."""
     error = without_sql(cause.reason).partition("\nDETAIL:")[0]
-    error = _CREDENTIALS.sub("***@", error)
+    error = _QUERY.sub("***", _CREDENTIALS.sub("***", error))
     error = error if len(error) <= _MAX_ERROR else f"{error[:_MAX_ERROR]}..."
     when = "" if cause.age is None else f" {duration(cause.age)} ago"
     event = "cannot run" if cause.cannot_run else f"failed{when}"

@@ -26,8 +26,8 @@ from fencepost.integrations.django.apps import schemas_of
 from fencepost.integrations.django.checks import is_fencepost_backend
 from fencepost.wire.address import Address
 
-# The commands that take a server's address. `jobs work` gets it from the application instead.
-_COMMAND: Final = re.compile(r"`(fencepost (?!jobs work)(?:jobs|locks)\b[^`]*)`")
+# The commands that take a server's address. The others get it from the application.
+_COMMAND: Final = re.compile(r"`(fencepost (?!jobs work)(?:cache|jobs|locks)\b[^`]*)`")
 
 
 class Command(BaseCommand):
