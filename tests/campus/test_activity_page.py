@@ -77,6 +77,11 @@ async def test_page_names_the_activity_and_keeps_its_text_as_text(api):
         ("见 https://a.example/wiki/C语言 好", ["https://a.example/wiki/C语言"]),
         ("https://a.example/s?q=2024年", ["https://a.example/s?q=2024年"]),
         ("https://www.abc中文.example/", ["https://www.abc中文.example/"]),
+        ("資料はhttps://a.example/2027年度.pdf です", ["https://a.example/2027年度.pdf"]),
+        ("详见https://a.example/5G网络/123", ["https://a.example/5G网络/123"]),
+        ("地图https://a.example/?q=3号楼&z=17", ["https://a.example/?q=3号楼&z=17"]),
+        ("请访问https://abc商店.中国/a", ["https://abc商店.中国/a"]),
+        ("点击https://a.example/b报名10/15截止", ["https://a.example/b"]),
         ("javascript:a() ftp://a.example www.example.org a@example.org https:// http://.", []),
     ],
 )

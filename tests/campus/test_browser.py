@@ -754,7 +754,7 @@ def test_guest_signs_in_from_a_heart_and_is_a_guest_again_after_the_session(visi
         visitor.like_button(12).click()
         visitor.wait_for_like(12, True, "1")
         page.context.clear_cookies()
-        visitor.skip_to_next_poll()
+        visitor.like_button(12).click()
         visitor.wait_for_like(12, False, "1")
         expect(page.get_by_role("link", name="Sign in")).to_be_visible()
 
@@ -768,6 +768,9 @@ def test_end_follows_the_start_until_it_is_edited(visit, service, item) -> None:
         page.goto(f"{service.url}/activities/{item}/edit")
         start = page.get_by_label("When")
         end = page.get_by_label("Until")
+        start.fill("2150-05-22T10:00")
+        page.goto(f"{service.url}/seats")
+        page.go_back()  # The browser restores both fields.
         start.fill("")
         start.fill("2150-05-08T10:00")
         expect(end).to_have_value("2150-05-11T10:00")

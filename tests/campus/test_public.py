@@ -219,7 +219,9 @@ async def test_open_pages_follow_a_sign_in_or_sign_out_in_another_tab(api):
     assert (await client.get("/", params={"next": "//example.org"})).url == f"{BASE}/"
     await sign_out(client)
     poll = await client.get("/pulse?seen=12.1.1", headers=HTMX)
-    assert (poll.status_code, poll.headers["HX-Refresh"]) == (401, "true")
+    assert (poll.status_code, poll.headers.get("HX-Refresh")) == (401, None)
+    click = await client.post(f"{PAGE}/like", headers=HTMX)
+    assert (click.status_code, click.headers["HX-Refresh"]) == (401, "true")
 
 
 @pytest.mark.parametrize("start", ["", "&after=999"], ids=["schedule", "newest"])

@@ -38,11 +38,10 @@ const starts = document.getElementById("f-starts_at");
 const ends = document.getElementById("f-ends_at");
 const duration = ends?.valueAsNumber - starts?.valueAsNumber;
 if (duration > 0) {
-  let followed = ends.value;
+  let follows = true;
+  ends.addEventListener("input", () => (follows = false));
   starts.addEventListener("input", () => {
-    if (!starts.value || ends.value !== followed) return;
-    ends.valueAsNumber = starts.valueAsNumber + duration;
-    followed = ends.value;
+    if (follows && starts.value) ends.valueAsNumber = starts.valueAsNumber + duration;
   });
 }
 

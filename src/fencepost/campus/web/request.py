@@ -208,8 +208,10 @@ def require_access(request: Request, *, public: bool = False) -> Visit:
     """Load the request's session, and raise a 401 problem unless the visitor may see the page."""
     visit = load_visit(request, public=public)
     if not visit.may_read:
-        # An open page whose session has ended reloads as a guest's page.
-        headers = {"HX-Refresh": "true"} if visit.campus.settings.admits_guests else {}
+        # After its session has ended, a click reloads the page as a guest's. A poll does not,
+        # because that would discard what the visitor is typing.
+        reloads = visit.campus.settings.admits_guests and request.method == "POST"
+        headers = {"HX-Refresh": "true"} if reloads else {}
         raise Problem("unauthorized", "Sign in on the home page first.", headers=headers)
     return visit
 
