@@ -1,11 +1,11 @@
 """A site turns on ``keep_totals`` while a process of release 1.2.0 still serves clicks."""
 
-import subprocess
 import sys
 
 from likes.conftest import no_background_loads
 from likes.reactions.conftest import make_site
 from likes.sql.test_keep_totals import Forum, likes_and_votes
+from support import preloaded
 from support.process import bytecode
 from support.releases import ALL_RELEASES, release_env
 
@@ -44,7 +44,7 @@ def test_releases_save_each_others_clicks_and_lose_no_total(make_site, votes):
     forum.click(1, 7)
     arguments = site.server_url, cache.namespace, str(site.engine.url), str(votes)
     env = release_env(ALL_RELEASES["1.2.0"]) | bytecode()
-    output = subprocess.check_output([sys.executable, "-c", OLD_PROCESS, *arguments], env=env)
+    output = preloaded.SQL.check_output([sys.executable, "-c", OLD_PROCESS, *arguments], env=env)
     assert output.split() == [b"0", b"502", b"1"]
     assert forum.stored() == [501, 9000, 40]
     assert forum.shown() == [502, 9000, 1]  # The old process has cached the rows of post 3.

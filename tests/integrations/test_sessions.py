@@ -1,7 +1,6 @@
 """Cached functions inside real SQLAlchemy transactions."""
 
 import asyncio
-import subprocess
 import sys
 from contextlib import suppress
 from contextvars import Context, copy_context
@@ -19,6 +18,7 @@ from fencepost.cache.views.sessions import observers, state
 from fencepost.cache.views.sessions import sqlalchemy as tracking
 from fencepost.cache.views.statements import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
+from support import preloaded
 from support.releases import RELEASES, release_env
 from support.servers.databases import async_url
 from support.until import until, until_sync
@@ -324,7 +324,7 @@ def test_earlier_release_shares_keys_that_have_change_times(cache, server, names
     cache.invalidate("a")
     cache.invalidate_tags("b")
     command = [sys.executable, "-c", EARLIER_RELEASE, server.url, namespace]
-    assert subprocess.check_output(command, env=release_env(commit)) == b"loaded loaded set\n"
+    assert preloaded.CLIENT.check_output(command, env=release_env(commit)) == b"loaded loaded set\n"
     assert [key for key in "abc" if cache.peek(key)] == ["c"]
 
 
@@ -364,7 +364,7 @@ def test_earlier_release_respects_the_block_of_a_key(client, server, namespace, 
     command = [sys.executable, "-c", BLOCKED_READER, server.url, namespace]
     for step, published in ((cache._block, b"False\n"), (cache._unblock, b"True\n")):
         run_sync(step(group))
-        assert subprocess.check_output(command, env=release_env(commit)) == published
+        assert preloaded.CLIENT.check_output(command, env=release_env(commit)) == published
 
 
 CREDIT = select(User.credit).where(User.id == 1)

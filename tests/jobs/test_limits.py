@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import subprocess
 import sys
 from collections import Counter
 from datetime import UTC, datetime
@@ -14,6 +13,7 @@ from fencepost._core.port import run_sync
 from fencepost.jobs import Backoff, ConcurrencyLimit, RateLimit, inspect, protocol, this_job
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.testing import DueJobs
+from support import preloaded
 from support.defaults import original_defaults
 from support.releases import EARLY_RELEASES, release_env
 from support.require import require
@@ -277,7 +277,7 @@ def test_older_release_leaves_limited_jobs_to_new_workers(client, server, releas
         limited.named(id).send()
     debounced.named("debounced").send()
     command = [sys.executable, "-c", OLD_RELEASE, server.url, client.namespace]
-    subprocess.run(command, env=release_env(release), check=True, timeout=120)
+    preloaded.CLIENT.run(command, env=release_env(release), check=True, timeout=120)
     assert [queue.handle(id).result() for id in ("crashed", "debounced")] == ["old", "old"]
     for left in (2, 1, 0):
         DueJobs(queue).advance(hours=1)

@@ -18,6 +18,7 @@ from fencepost.jobs.encoding.digest import call_digest
 from fencepost.jobs.encoding.record import unpack
 from fencepost.jobs.scripts import SCRIPTS
 from fencepost.testing import AsyncDueJobs, DueJobs
+from support import preloaded
 from support.explore import mutate
 from support.releases import RELEASE_0_7, release_env
 from support.until import until_sync
@@ -298,7 +299,7 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     queue.job(name="credit")(lambda order: order)
     queue.worker().run(burst=True)
 """
-    subprocess.run([sys.executable, "-c", program], env=release_env(RELEASE_0_7), check=True)
+    preloaded.CLIENT.run([sys.executable, "-c", program], env=release_env(RELEASE_0_7), check=True)
     assert job.result() == 42
 
 
@@ -313,7 +314,7 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="0
     queue.worker().run(burst=True)
 """
     command = [sys.executable, "-c", program]
-    id = subprocess.check_output(command, env=release_env(RELEASE_0_8_0), text=True).strip()
+    id = preloaded.CLIENT.check_output(command, env=release_env(RELEASE_0_8_0), text=True).strip()
     shop = Shop(client)
     shop.during_attempt = lambda: shop.credit.send(42)
     shop.queue.retry_now()

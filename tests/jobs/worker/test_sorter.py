@@ -1,7 +1,6 @@
 """Limits that a deployment changes, and bursts of jobs whose limits a worker must compute."""
 
 import functools
-import subprocess
 import sys
 from collections import Counter
 
@@ -13,6 +12,7 @@ from fencepost.jobs.limits import stamp_of, task_limits
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.jobs.worker import sorter
 from fencepost.testing import DueJobs
+from support import preloaded
 from support.explore import mutate
 from support.releases import RELEASES, release_env
 from support.until import until_sync
@@ -216,7 +216,7 @@ with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
 def test_release_0_4_shares_the_limits_and_loses_no_job_in_a_rollback(client, server_url):
     def run_old(limit):
         command = [sys.executable, "-c", RELEASE_0_4, server_url, client.namespace, str(limit)]
-        subprocess.run(command, env=release_env(RELEASES["0.4.0"]), check=True, timeout=120)
+        preloaded.CLIENT.run(command, env=release_env(RELEASES["0.4.0"]), check=True, timeout=120)
 
     task = release(client, [], rate_limit=RateLimit(5, HOUR, key=by_host), concurrency=1)
     queue, sender = task.queue, client.jobs("x")
