@@ -83,7 +83,7 @@ class Recorder:
         finally:
             while self._slow and not self.go.is_set():
                 with contextlib.suppress(asyncio.CancelledError):  # Ignore cancellation.
-                    await asyncio.sleep(0)
+                    await asyncio.sleep(0.005)
             self.events.append("ended")
 
     def _sync_work(self, term: Any) -> None:
