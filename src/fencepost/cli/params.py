@@ -31,6 +31,7 @@ VARIABLES: Final = {
     "OIDC_CLIENT_SECRET",
     "OIDC_ISSUER",
     "PEERS",
+    "PUBLIC",
     "ROOT_PATH",
     "SECRET",
     "SERVER",
