@@ -6,6 +6,7 @@ import sqlite3
 import time
 
 import pytest
+from sqlalchemy.dialects.sqlite import aiosqlite
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost.sql import transactions
@@ -45,6 +46,9 @@ async def test_cancelled_write_releases_the_lock(tmp_path, other, monkeypatch):
     assert other.execute("SELECT n FROM t").fetchall() == []
 
 
+@pytest.mark.skipif(
+    hasattr(aiosqlite, "_close_interrupted_cursor"), reason="needs SQLAlchemy before 2.1.10"
+)
 async def test_control_interrupting_the_statement_keeps_the_lock(tmp_path, other, monkeypatch):
     def interruptible(connection, work, write):
         return connection.run_sync(transactions._run_transaction, work, write)

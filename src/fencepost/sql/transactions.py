@@ -103,8 +103,8 @@ async def _repeat_async(
 async def _run_on_sqlite(connection: AsyncConnection, work: Work[T], write: bool) -> T:
     """Run a transaction that a cancellation rolls back after its statements, not during one.
 
-    SQLAlchemy closes the connection of an interrupted statement. SQLite then keeps the locks of
-    that connection until the garbage collector frees the statement's cursor.
+    SQLAlchemy closes the connection of an interrupted statement. Before version 2.1.10, it leaves the
+    cursor open, so SQLite keeps the connection's locks until the garbage collector frees that.
     """
     cancelled = False
 

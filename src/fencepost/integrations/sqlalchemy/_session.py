@@ -124,8 +124,9 @@ class _Level:
 
 def _current_level(session: Session) -> _Level:
     """Return the level of the innermost savepoint. The outermost transaction has the key None."""
-    levels: dict[SessionTransaction | None, _Level]
-    levels = session.info.setdefault(_INFO_KEY, defaultdict(_Level))
+    levels: dict[SessionTransaction | None, _Level] = session.info.setdefault(
+        _INFO_KEY, defaultdict(_Level)
+    )
     return levels[session.get_nested_transaction()]
 
 

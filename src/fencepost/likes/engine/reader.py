@@ -96,7 +96,8 @@ class Reader:
         if located:
             self._served += 1
             self._hits += is_hit
-        return dict(compress(zip(ids, statuses, strict=True), statuses))
+        pairs: Iterable[tuple[Any, Any]] = zip(ids, statuses, strict=True)
+        return dict(compress(pairs, statuses))
 
     async def _fall_back(
         self, items: list[Item], user: str | None, charge: bool, error: Exception

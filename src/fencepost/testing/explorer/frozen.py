@@ -44,7 +44,7 @@ class Freezer:
         return self._freeze(value, ())
 
     def _freeze(self, value: Any, ancestors: tuple[int, ...]) -> Hashable:
-        kind = type(value)
+        kind: Any = type(value)
         if kind in _PLAIN:
             return cast("Hashable", value)
         if kind is bool or kind is float:
@@ -83,7 +83,7 @@ class Freezer:
         if isinstance(value, CellType):
             return ("cell", *(self._freeze(item, path) for item in gc.get_referents(value)))
         if isinstance(value, BaseException):
-            return (type(value), self._freeze(value.args, path))
+            return (kind, self._freeze(value.args, path))
         if (names := _compared_fields(value)) is not None:
             if type(value).__hash__ is not None:
                 try:  # A deeply immutable record is its own fingerprint.
@@ -115,7 +115,8 @@ class Freezer:
         except TypeError:
             self._kept[id(value)] = value
             return ("identity", id(value))
-        return (type(value), self._freeze(parts[1:], path))
+        kind: Any = type(value)
+        return (kind, self._freeze(parts[1:], path))
 
 
 def _compared_fields(value: Any) -> tuple[str, ...] | None:

@@ -110,7 +110,7 @@ class Sandbox:
     ) -> Call[Any]:
         run_id, _, replication = state.identity.partition(":")
         head = (state.clock_ms, run_id, replication, state.policy, len(state.words))
-        argv = (*head, *state.words, len(keys), *keys, *arguments)
+        argv: tuple[Any, ...] = (*head, *state.words, len(keys), *keys, *arguments)
         return self._script(body)((), argv)
 
     def _script(self, body: str, raw: bool = False) -> Script[Any]:

@@ -129,7 +129,7 @@ def _affects(schema: LikeModels, names: Iterable[str]) -> bool:
     fields = {schema.item, schema.user, schema.kinds.field, schema.content_type, *schema.where}
     return any(
         field.generated or name in (field.name, field.attname)
-        for field in fields - {None}
+        for field in filter(None, fields)
         for name in names
     )
 
