@@ -72,6 +72,14 @@ def session_commits_after_a_write(run):
     run.call("title", run.post, expect="Saved")
 
 
+@scenario("flask", defaults="newest", since="1.1.0")
+def listener_opens_a_second_session(run):
+    run.call("rename_with_history", run.post, "Saved", True)
+    run.call("title", run.post, expect="Saved")
+    run.call("rename_with_history", run.post, "Rolled back", False)
+    run.call("title", run.post, expect="Saved")
+
+
 @scenario()
 def ids_as_text(run):
     run.call("title", str(run.post), expect=f"Post {run.post}")

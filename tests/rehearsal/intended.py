@@ -224,6 +224,12 @@ SINCE_1_2_0 = because(
     {"failure: tenant_page gives a wrong answer": None},
 )
 
+SINCE_1_3_0 = because(
+    "A rollback removes a written value, although a listener has opened a second session.",
+    "listener_opens_a_second_session *",
+    {"failure: title gives a wrong answer": None},
+)
+
 INTENDED = {
     "c73e3b2": SINCE_0_8_0,
     "44a5e70": SINCE_0_10_1,
@@ -232,4 +238,5 @@ INTENDED = {
     "2315b6e": SINCE_1_0_0,
     "92ef938": SINCE_1_1_0,
     "7180c1e": SINCE_1_2_0,
+    "d876200": SINCE_1_3_0,
 }

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from flask import Flask, request
 from sentry_sdk.integrations.flask import FlaskIntegration
 from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from fencepost import Client
 from fencepost.integrations.alembic import create_tables
@@ -205,6 +205,24 @@ def rename_through_cache(post, text, catches_error):
         with contextlib.suppress(sa.exc.DataError):
             session.execute(sa.text("SELECT 1 / 0"))
     session.commit()
+
+
+@action
+def rename_with_history(post, text, commits):
+    """A listener writes in a second session, which it never closes, as versioning libraries do."""
+
+    @sa.event.listens_for(session(), "after_flush")
+    def write_history(lender, _):
+        helper = lender.info["history"] = Session(lender.connection())
+        helper.execute(sa.text("UPDATE users SET id = id WHERE id = 1"))
+
+    def save(title):
+        session.get_one(Post, post).title = title
+        session.flush()
+
+    cache.write_through(cached_title.key(post), text, save)
+    if commits:
+        session.commit()
 
 
 @action
