@@ -97,6 +97,9 @@ def test_only_web_addresses_become_links(text, links):
 async def test_page_shows_the_visitors_own_seat_and_the_board_does_not_read_it(api, monkeypatch):
     monkeypatch.setattr("fencepost.campus.domain.bookings.OPTIONAL_TIMEOUT", 60)
 
+    def reads_a_seat(queries):  # The periodic sweep of holds names no user.
+        return any("campus_seats.until" in sql and "ada" in values for sql, values in queries)
+
     async def label():
         return re.search('class="secondary book"[^>]*>([^<]*)', (await api.get(PAGE)).text)[1]
 
@@ -109,7 +112,7 @@ async def test_page_shows_the_visitors_own_seat_and_the_board_does_not_read_it(a
     assert await label() == "Your seat"
     with recorded(campus(api).engine) as queries:
         await api.get("/")
-    assert "campus_seats.until" not in str(queries)
+    assert not reads_a_seat(queries)
     await api.delete(f"/api{PAGE}/seats/ada")
     assert await label() == "Book a seat"
     await api.put(f"/api{PAGE}/seats/ada")
@@ -117,7 +120,7 @@ async def test_page_shows_the_visitors_own_seat_and_the_board_does_not_read_it(a
         connection.execute(update(seats).values(until=datetime(2020, 1, 1, tzinfo=UTC)))
     with recorded(campus(api).engine) as queries:
         assert await label() == "Book a seat"
-    assert "campus_seats.until" in str(queries)
+    assert reads_a_seat(queries)
 
 
 async def test_every_list_links_to_the_page(api):

@@ -234,8 +234,10 @@ async def test_guests_search_reads_one_batch_and_misses_nothing(api, monkeypatch
     await sign_in(member)
     queries = {}
     for client in (guest, member):
-        with recorded(campus(api).engine) as queries[client]:
+        with recorded(campus(api).engine) as statements:
             page = await client.get(f"/?q=absent{start}")
+        # Likes are loaded in the background meanwhile.
+        queries[client] = [sql for sql, _ in statements if "activities.place" in sql]
         assert ("Search further" in page.text) == (client is guest)
     assert len(queries[guest]) <= 3 < len(queries[member])  # A batch spans up to three ranges.
     found = []
