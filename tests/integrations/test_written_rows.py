@@ -5,7 +5,9 @@ import re
 import weakref
 from datetime import datetime
 
+import msgspec
 import pytest
+from packaging.version import Version
 from sqlalchemy import ForeignKey, create_engine, func
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import (
@@ -23,7 +25,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Field, SQLModel
 
 from fencepost import AsyncClient
-from fencepost._core.serialization import orm_rows
+from fencepost._core.serialization import partial_rows
 from fencepost.cache import Codec, Loaded
 from fencepost.cache.protocol import write
 
@@ -183,7 +185,7 @@ def test_merged_copy_of_a_new_row_leaves_its_unset_columns(client, engine, colum
 
 
 async def test_set_names_the_expired_columns_of_a_row_once(cache, session, caplog, monkeypatch):
-    monkeypatch.setattr(orm_rows, "_reported_missing", set())
+    monkeypatch.setattr(partial_rows, "_reported_missing", set())
     article = await session.get(Article, 1)
     await cache.set(1, article)
     assert "lacks the columns" not in caplog.text
@@ -197,7 +199,7 @@ async def test_set_names_the_expired_columns_of_a_row_once(cache, session, caplo
 def test_advice_gets_a_row_cached_with_its_relationship(
     client, engine, caplog, monkeypatch, pickles
 ):
-    monkeypatch.setattr(orm_rows, "_reported_missing", set())
+    monkeypatch.setattr(partial_rows, "_reported_missing", set())
     codec = Codec(format="pickle", secret="s" * 16) if pickles else Codec(Article)
     cache = client.cache("articles", codec=codec, ttl=3600, intent=600)
 
@@ -238,7 +240,7 @@ class Reply(Base):
 async def test_advice_covers_each_write_of_a_class_and_reloads_its_relationships(
     async_client, session, caplog, monkeypatch
 ):
-    monkeypatch.setattr(orm_rows, "_reported_missing", set())
+    monkeypatch.setattr(partial_rows, "_reported_missing", set())
     cache = async_client.cache("replies", type=Reply, ttl=3600, intent=600)
     session.add(Author(id=2, name="Bob"))
 
@@ -305,7 +307,7 @@ class Comment(MappedAsDataclass, Base):
 async def test_copy_is_stored_again_but_not_written_through(
     async_client, session, caplog, monkeypatch, model, options, omitted
 ):
-    monkeypatch.setattr(orm_rows, "_reported_missing", set())
+    monkeypatch.setattr(partial_rows, "_reported_missing", set())
     rows = async_client.cache("rows", ttl=3600, intent=600)
     await session.execute(Comment.__table__.insert().values(id=1, author_id=1))
 
@@ -342,8 +344,10 @@ def test_relationship_that_may_not_load_is_logged_instead_of_raised(client, engi
         for _ in range(2):
             result = cache.write_through(1, session.get(Vote, 1), lambda _: "saved")
     warnings = caplog.text.count("cannot cache it: 'Vote.author' is not available")
-    # With the oldest dependencies, the row is cached without that relationship.
-    assert (result.saved, result.reason, warnings) in [("saved", "refused", 1), ("saved", "", 0)]
+    if Version(msgspec.__version__) < Version("0.23"):  # It omits a field that raises.
+        assert (result.saved, result.reason, warnings) == ("saved", "", 0)
+    else:
+        assert (result.saved, result.reason, warnings) == ("saved", "refused", 1)
 
 
 class Thread(Base):

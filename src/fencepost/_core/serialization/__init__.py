@@ -3,5 +3,5 @@
 ``codec`` chooses a format, and ``values`` checks what that format does to a value. ``exact`` keeps
 the types that msgpack would change, with the help of ``instances``, ``orm_rows`` and ``columns``.
 ``hints`` resolves annotations, and ``call_keys`` builds a key from a call's arguments.
-``dates`` has the classes that a frozen clock replaces.
+``partial_rows`` finds what an ORM row lacks. ``dates`` has the classes that a frozen clock replaces.
 """
