@@ -9,6 +9,7 @@ from fencepost.dashboard.pages import PAGE_SIZE
 from fencepost.jobs import ConcurrencyLimit
 from fencepost.jobs.protocol import WorkerIdentity
 from support.worlds.jobs import QueueDriver
+from support.worlds.staged_queue import StagedQueue
 
 
 async def test_links_stay_under_the_mount_point_and_resolve(http, dead_jobs):
@@ -95,6 +96,16 @@ async def test_schedule_runs_on_request_and_shows_its_result(client, http):
     await asyncio.to_thread(queue.worker().run, burst=True)
     table = (await http.get("/queue?name=mail")).text.partition('aria-label="Schedules"')[2]
     assert all(text in table for text in ("&lt;b&gt;", "Dead", "&lt;i&gt;", "Run now"))
+
+
+async def test_schedule_says_that_its_running_job_makes_it_skip_runs(client, http):
+    queue = StagedQueue(client)
+    unique = {"window": "r", "key": "digest"}
+    queue.schedule(60, checked=0, **unique)
+    assert "runs are skipped" not in (await http.get("/queue?name=mail")).text
+    queue.start("run", **unique)
+    page = (await http.get("/queue?name=mail")).text
+    assert re.search(r"runs are skipped, because the last one has been running .* on web1", page)
 
 
 async def test_missing_key_links_to_similar_ones(http, client):

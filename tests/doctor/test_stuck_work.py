@@ -16,15 +16,12 @@ from fencepost.doctor.deployment import check_servers
 from fencepost.doctor.findings import symptom
 from fencepost.doctor.report import make_report
 from fencepost.jobs import outbox, protocol
-from fencepost.jobs.cron import registry
-from fencepost.jobs.cron.schedule import Interval, Schedule
 from fencepost.jobs.outbox import tables
-from fencepost.jobs.protocol import WorkerIdentity
 from support.servers.valkey import ServerProcess
-from support.worlds.jobs import QueueDriver, ack_with, make_job, make_record
+from support.worlds.jobs import make_job
+from support.worlds.staged_queue import HOUR, StagedQueue
 
 pytestmark = pytest.mark.usefixtures("empty_folder")
-HOUR = 3_600_000
 
 
 @pytest.fixture(scope="module")
@@ -46,42 +43,9 @@ def stuck(run):
     return lambda *args: run("doctor", *args).output.partition("Stuck work:\n")[2]
 
 
-class Queue(QueueDriver):
-    """Stored times are an hour in the past or the future, so that a slow test changes nothing."""
-
-    def __init__(self, client, name="mail"):
-        super().__init__(client, name=name)
-        self.worker = WorkerIdentity("web1")
-        self.now = run_sync(protocol.server_time_ms(self.io))
-
-    def add_late(self, id="late", **options):
-        self.add(make_job(id, str(self.now - HOUR), **options))
-
-    def polled(self, offset=HOUR):
-        self.turn(self.worker, 0)
-        self.client.command("ZADD", self.keys.alive, self.now + offset, self.worker.name)
-
-    def start(self, id, offset=-HOUR, **options):
-        self.add(make_job(id, lease=3600, **options))
-        self.take(self.worker, 1)
-        fields = self.client.command("HGET", self.keys.claims, id).split(b" ")
-        fields[2] = b"%d" % (self.now + offset)
-        self.client.command("HSET", self.keys.claims, id, b" ".join(fields))
-
-    def end(self, id, verdict, reason):
-        self.add(make_job(id))
-        [claim] = self.take(self.worker, 1)
-        self.turn(self.worker, 0, ack_with(claim, verdict, 2 * HOUR, reason))
-
-    def schedule(self, seconds, checked, **options):
-        schedule = Schedule(name="digest", cron=Interval(seconds), record=make_record(**options))
-        run_sync(registry.declare(self.io, self.queue, [schedule]))
-        self.client.command("ZADD", self.keys.schedules, self.now + checked, schedule.key)
-
-
 @pytest.fixture
 def queue(client, run):
-    return Queue(client)
+    return StagedQueue(client)
 
 
 def test_stuck_work_is_a_note_until_it_exceeds_max_late(queue, run):
@@ -108,9 +72,9 @@ def test_report_shows_the_worst_few_and_counts_the_rest():
 
 @pytest.mark.parametrize("offset", [HOUR, -HOUR])
 def test_queue_without_a_worker_names_the_live_workers(client, server_url, queue, stuck, offset):
-    Queue(client, "outgoing").polled(offset)
+    StagedQueue(client, "outgoing").polled(offset)
     with Client.from_url(server_url, namespace="blog:site") as other:
-        Queue(other).polled(offset)
+        StagedQueue(other).polled(offset)
     assert not stuck()
     queue.add_late()
     text = stuck()
@@ -255,7 +219,7 @@ def test_semaphore_is_stuck_unless_a_permit_has_changed_hands(
 
 
 def test_unreadable_queue_hides_no_other(client, queue, run):
-    client.command("SET", Queue(client, "broken").keys.head, "text")
+    client.command("SET", StagedQueue(client, "broken").keys.head, "text")
     queue.add_late()
     text = run("doctor").output
     assert "not checked for stuck work: 'broken'" in text
@@ -265,7 +229,7 @@ def test_unreadable_queue_hides_no_other(client, queue, run):
 def test_stuck_queues_are_found_on_a_cluster(cluster, namespace):
     with Client.from_url(cluster.url, namespace=namespace, timeout=30) as client:
         for name in "abcd":
-            Queue(client, name).add_late()
+            StagedQueue(client, name).add_late()
     assert sum(found.check == "stuck" for found in check_servers(cluster.url, namespace)) == 4
 
 

@@ -22,7 +22,7 @@ class Finding:
     Attributes:
         level: ``danger`` means that a feature fails or can lose data in normal operation.
         check: The name of the check, such as ``persistence``.
-        text: What was found and why it matters.
+        text: The problem, and why it matters.
         fix: What to change. It is empty if nothing needs to change.
         features: The affected features.
         node: The cluster node that the finding is about, if any.

@@ -10,12 +10,11 @@ from fencepost._context import ClientContext
 from fencepost.dashboard.queries.discovery import Discovery
 from fencepost.dashboard.queries.journals import JournalRow, journal_shards, read_journal
 from fencepost.dashboard.text import duration, without_sql
-from fencepost.doctor.findings import Finding
+from fencepost.doctor.findings import MIN_AGE, Finding
 from fencepost.errors import FencepostError
 from fencepost.journal.stalls import LOCKED
 
 _MAX_SCANS: Final = 1_000  # Of 1,000 keys each.
-_MAX_WAIT: Final = 15.0  # Seconds. A frozen flusher has been replaced by then.
 
 
 async def check_journals(
@@ -63,14 +62,11 @@ def _problem(row: JournalRow) -> tuple[str, str] | None:
     """Return why a journal is stuck, and the remedy."""
     cause = f"Flushes fail: {without_sql(row.failure)}"
     if row.failure.startswith(LOCKED):  # A healthy site locks rows too, but briefly.
-        return (
-            (cause, "End that transaction, if it may be rolled back.")
-            if row.lag > _MAX_WAIT
-            else None
-        )
+        remedy = "End that transaction, if it may be rolled back."
+        return (cause, remedy) if row.lag > MIN_AGE else None
     if row.failure:
         return cause, "Correct that error, and a running flusher saves the changes."
-    if row.overdue > _MAX_WAIT:
+    if row.overdue > MIN_AGE:
         return "No flusher is running, or it is not keeping up.", "Start one, or read its log."
     return None
 
