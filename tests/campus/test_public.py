@@ -212,7 +212,7 @@ async def test_every_action_leads_to_sign_in_and_back(api):
         assert (page.url, MEMBER in page.text) == (BASE + back, True)
 
 
-async def test_open_pages_follow_a_sign_in_or_sign_out_in_another_tab(api):
+async def test_open_page_reloads_at_a_click_after_a_sign_out_in_another_tab(api):
     client = visitor(api)
     await sign_in(client)
     assert (await client.get("/", params={"next": PAGE})).url == BASE + PAGE
