@@ -703,7 +703,11 @@ async def test_only_versioned_static_urls_are_immutable(
         response = await page.get(link)
         assert response.status_code == 200
         assert "immutable" in response.headers["cache-control"]
-    assert "immutable" not in (await page.get("/static/campus.css")).headers["cache-control"]
+        assert "?v=" not in link  # A process of 1.3 would keep its own file under that URL.
+    # During a deploy, a page of one release can ask a process of another for its files.
+    for query in ("", "?hash=0123456789ab", "?v=0123456789ab"):
+        response = await page.get(f"/static/campus.css{query}")
+        assert (response.status_code, response.headers["cache-control"]) == (200, "no-cache")
     for path in ("/static/../app.py", "/static/..%2fapp.py", "/static/%2e%2e/app.py"):
         assert (await page.get(path)).status_code == 404
 

@@ -15,7 +15,7 @@ from fencepost._core.root_path import set_root_path
 from fencepost.campus.api.operations import JSON_TYPE
 from fencepost.campus.problems import Problem, to_problem
 from fencepost.campus.web.paths import route_path
-from fencepost.campus.web.render import problem_response
+from fencepost.campus.web.render import is_current_static_url, problem_response
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -169,6 +169,6 @@ def _cache_control(scope: Scope, path: str, status: int) -> bytes:
     if not path.startswith("/static/"):
         # Like buttons differ by visitor, and the Back button must not show an outdated one.
         return b"no-store"
-    if scope["query_string"].startswith(b"v=") and status == 200:
+    if status == 200 and is_current_static_url(path, scope["query_string"]):
         return b"public, max-age=31536000, immutable"
     return b"no-cache"

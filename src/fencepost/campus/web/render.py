@@ -36,11 +36,22 @@ _DATA_PATHS = ("/api/", "/healthz", "/metrics", "/openapi.json")
 _DISTANT = timedelta(days=300)
 
 
-@cache
 def static_url(name: str) -> str:
     """Return a static file's URL. It includes a content hash, so browsers can cache it."""
-    digest = hashlib.sha256((STATIC / name).read_bytes()).hexdigest()[:12]
-    return f"/static/{name}?v={digest}"
+    # A process of 1.3 or earlier would mark its own version of the file as immutable under "?v=".
+    return f"/static/{name}?hash={_static_hashes()[name]}"
+
+
+def is_current_static_url(path: str, query: bytes) -> bool:
+    """Return whether a URL names this process's version of a file. In a deploy, it may not."""
+    name = path.removeprefix("/static/")
+    return name in _static_hashes() and static_url(name) == f"{path}?{query.decode('latin-1')}"
+
+
+@cache
+def _static_hashes() -> dict[str, str]:
+    files = (file for file in STATIC.iterdir() if file.is_file())
+    return {file.name: hashlib.sha256(file.read_bytes()).hexdigest()[:12] for file in files}
 
 
 @cache
