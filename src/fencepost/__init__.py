@@ -73,6 +73,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "1.4.0rc2"
+__version__ = "1.4.0"
 
 _moved.install()
