@@ -91,7 +91,8 @@ def update(sections: Mapping[str, Row]) -> None:
     def block(match: re.Match[str]) -> str:
         names = match[1].split()
         rows = [row for name in names if name in results for row in results[name]["rows"]]
-        comparisons.extend(row for row in rows if "ratios" in row and row not in comparisons)
+        if names != ["own_queries"]:  # That cost has one form, the percentage in its table.
+            comparisons.extend(row for row in rows if "ratios" in row and row not in comparisons)
         if names == ["conditions"]:
             text = tables.conditions(results)
         elif names == ["summary"]:

@@ -29,11 +29,6 @@ SUMMARY = {  # The rows that open docs/benchmarks.md, with the descriptions that
         "Invalidation, 3 arguments": "Invalidations of a call with three arguments",
         "In-process misses": "In-process misses",
     },
-    "[Your own queries](#cost-to-your-own-queries)": {
-        "SQLAlchemy request": "Three reads and a commit in SQLAlchemy",
-        "SQLAlchemy request, with likes": "The same request on a site with likes",
-        "Django request": "Three reads and a commit in Django",
-    },
     "[Locks](benchmark-details.md#locks-jobs-http-and-django)": {
         "Lock, 1 thread": "Acquire and release in one thread",
     },

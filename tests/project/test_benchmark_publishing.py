@@ -69,6 +69,7 @@ def test_the_pages_and_the_chart_show_the_stored_results(publish, copies):
     ("section", "changed"),
     [
         ("idle", {"benchmarks.md"}),
+        ("own_queries", {"benchmarks.md"}),
         ("growth", {"benchmark-details.md"}),
         ("lock", {"benchmark-details.md", "benchmarks.svg"}),
     ],
