@@ -33,8 +33,9 @@ from fencepost.jobs.protocol import server_time_ms
 _MAX_READ: Final = 1_000  # Queues, and locks of each kind.
 _MAX_ERROR: Final = 200  # Characters.
 _LIMIT_KEY: Final = re.compile(r"\[.*\]", re.DOTALL)  # It is made from a job's arguments.
-_CREDENTIALS: Final = re.compile(r"(?<=://)\S+(?=@)")
-_QUERY: Final = re.compile(r"(?<=\?)\w+=\S+")
+_WORD: Final = re.compile(r"\S{4,}")  # "I/O" and "==" hold no secret.
+_DATA_SIGN: Final = re.compile(r"[/?=@]")
+_UP_TO_HOST: Final = re.compile(r"[^/?=]*(?:://|host=')[\w.-]+(?::\d+)?[/?']?")
 _START: Final = (
     "Start a worker of this queue with this server, database number and namespace: "
     "`fencepost jobs work MODULE:NAME`, or in Django `manage.py fencepost_worker`."
@@ -178,13 +179,22 @@ def _failures(row: QueueReport, causes: list[Cause]) -> Iterator[Symptom]:
 
 
 def _describe(cause: Cause) -> str:
-    """Describe an error for a deploy's log, without PostgreSQL's quoted values or a URL's secrets."""
+    """Describe an error for a deploy's log, without SQL, PostgreSQL's values or likely secrets."""
     error = without_sql(cause.reason).partition("\nDETAIL:")[0]
-    error = _QUERY.sub("***", _CREDENTIALS.sub("***", error))
+    error = _WORD.sub(lambda word: _masked(word[0]), error)
     error = error if len(error) <= _MAX_ERROR else f"{error[:_MAX_ERROR]}..."
     when = "" if cause.age is None else f" {duration(cause.age)} ago"
     event = "cannot run" if cause.cannot_run else f"failed{when}"
     return printable(f"Task {cause.task!r} {event}: {error}")
+
+
+def _masked(word: str) -> str:
+    """Hide a URL, path, option or email address. A host stays, unless a password may precede it."""
+    if not _DATA_SIGN.search(word):
+        return word
+    host = None if "@" in word else _UP_TO_HOST.match(word)
+    shown = host[0] if host else ""
+    return word if shown == word else f"{shown}***"
 
 
 def _waiters(holders: list[locks.HolderRow]) -> Iterator[Symptom]:
