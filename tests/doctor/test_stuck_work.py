@@ -129,9 +129,21 @@ def test_error_is_one_escaped_line_without_sql_and_stays_a_note(queue, stuck):
     assert "jobs show mail a" in fix
 
 
-def test_error_omits_the_password_of_a_url_and_the_values_of_a_key(queue, stuck):
-    queue.end("a", "R", "OSError: 401 for https://bot:p@s/s@api/x?key=1\nDETAIL:  Key (name)=(ann)")
-    assert stuck().splitlines()[0].endswith("OSError: 401 for https://***@api/x?***")
+def test_error_omits_paths_passwords_and_the_values_of_a_key(queue, stuck):
+    words = {
+        "https://bot:p@s/s@api/x": "***",
+        "https://api:8443/hooks/T0/secret": "https://api:8443/***",
+        "https://api?api-key=secret": "https://api?***",
+        "https://api": "https://api",
+        "/bot1:secret/send": "***",
+        "/x?t=secret&to=https://api": "***",
+        "Pool(host='api',": "Pool(host='api'***",
+        "'--password=secret']": "***",
+        "'ann@example.org'": "***",
+        "disk I/O error": "disk I/O error",
+    }
+    queue.end("a", "R", f"OSError: {' '.join(words)}\nDETAIL:  Key (name)=(ann lee)")
+    assert stuck().splitlines()[0].endswith(f"OSError: {' '.join(words.values())}")
 
 
 def test_late_jobs_name_a_silent_worker(queue, stuck):
@@ -166,6 +178,31 @@ def test_unknown_task_comes_first_and_replaces_an_outdated_error(queue, run, stu
         assert "cannot run: this worker has no task 'thumbnail'" in text
         assert ("slow bucket" in text) == is_current
     assert "jobs show mail b" in stuck()
+
+
+def test_current_error_is_shown_beside_many_unknown_tasks(queue, run):
+    for task in ("invite", "remind", "thank"):
+        queue.end(task, "U", f"this worker has no task {task!r}")
+    queue.end("a", "R", "OSError: smtp down\x1eTraceback: smtp down")
+    text = run("jobs", "stats", "mail").output
+    assert text.count("cannot run") == 3
+    assert "Traceback: smtp down" in text
+
+
+def test_user_who_may_not_run_scripts_lists_a_running_schedule(client, server_url, queue):
+    unique = {"window": "r", "key": "digest"}
+    queue.start("run", **unique)
+    queue.schedule(60, checked=0, **unique)
+    rules = ["on", ">secret", "~*", "+@read", "+@connection", "+time", "+info"]
+    client.command("ACL", "SETUSER", "reader", *rules)
+    where = [
+        "--url",
+        server_url.replace("://", "://reader:secret@"),
+        "--namespace",
+        client.namespace,
+    ]
+    result = CliRunner().invoke(main, ["jobs", "schedules", "mail", *where])
+    assert (result.exit_code, "digest" in result.output) == (0, True), result.output
 
 
 @pytest.mark.parametrize(

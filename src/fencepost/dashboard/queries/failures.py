@@ -50,7 +50,7 @@ class Cause:
 async def read_causes(client: ClientContext, row: QueueReport) -> list[Cause]:
     """Return the most common errors in a sample of the retrying and recently dead jobs.
 
-    Jobs that the worker cannot run come first.
+    Jobs that the worker cannot run come first. The latest error is included while it is current.
     """
     if not (row.retrying or row.dead):
         return []
@@ -62,8 +62,10 @@ async def read_causes(client: ClientContext, row: QueueReport) -> list[Cause]:
     deaths = await io.run(commands.read("ZMSCORE", queue.keys.dead, *ids))
     failed: dict[str, Counts] = {}
     ages = {}
+    latest = ""
     if row.last_error:
-        ages[stored_id(row.last_error.id)] = now_ms / 1000 - row.last_error.at
+        latest = stored_id(row.last_error.id)
+        ages[latest] = now_ms / 1000 - row.last_error.at
     for id, text, died_ms in zip(ids, stored, deaths, strict=True):
         counts = parse_counts(text or b"")
         if died_ms is None:
@@ -75,8 +77,9 @@ async def read_causes(client: ClientContext, row: QueueReport) -> list[Cause]:
     # Messages that differ only in a number, such as the id of a user, have the same cause.
     groups = [*grouped((re.sub(r"\d+", "0", failed[id].reason), id) for id in failed).values()]
     groups.sort(key=lambda group: (not _cannot_run(failed[group[0]]), -len(group)))
+    shown = [group for rank, group in enumerate(groups) if rank < _MAX_CAUSES or latest in group]
     causes = []
-    for group in groups[:_MAX_CAUSES]:
+    for group in shown:
         id = group[0]
         if record := await io.run(commands.read("HGET", queue.keys.bodies, id)):
             task = own_call(unpack_for_display(record)).task

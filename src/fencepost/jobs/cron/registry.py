@@ -25,7 +25,7 @@ from fencepost._core import commands
 from fencepost._core.iterables import batches
 from fencepost._core.keys import bounded, escape, unescape
 from fencepost._core.port import Port
-from fencepost.errors import OutcomeUnknown, Refused
+from fencepost.errors import OutcomeUnknown, Refused, ServerError
 from fencepost.jobs import inspect, protocol
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.cron.schedule import CHECK_INTERVAL, Interval, Schedule, Trigger
@@ -134,7 +134,10 @@ async def _blocking_run(
     id = await io.run(commands.read("HGET", queue.keys.unique, unique[1])) if unique else None
     if not id:
         return None
-    status = await protocol.status(io, queue, id.decode())
+    try:
+        status = await protocol.status(io, queue, id.decode())
+    except ServerError:  # A user who may only read can list schedules, but cannot run this script.
+        return None
     skipped = _next_run(key, status.at) if status.state == "running" else None
     if skipped is None or skipped > checked:
         return None
