@@ -15,9 +15,11 @@ from sqlalchemy.orm import (
     Mapped,
     MappedAsDataclass,
     Session,
+    WriteOnlyMapped,
     joinedload,
     load_only,
     mapped_column,
+    query_expression,
     registry,
     relationship,
 )
@@ -348,6 +350,33 @@ def test_relationship_that_may_not_load_is_logged_instead_of_raised(client, engi
         assert (result.saved, result.reason, warnings) == ("saved", "", 0)
     else:
         assert (result.saved, result.reason, warnings) == ("saved", "refused", 1)
+
+
+class Forum(MappedAsDataclass, Base):
+    __tablename__ = "forums"
+    id: Mapped[int] = mapped_column(ForeignKey(Author.id), primary_key=True)
+    name: Mapped[str]
+    rank: Mapped[int] = query_expression()
+    owner: Mapped[Author] = relationship(init=False, lazy="raise")
+    articles: WriteOnlyMapped[Article] = relationship(
+        primaryjoin="Forum.id == foreign(Article.author_id)", viewonly=True, init=False
+    )
+
+
+def test_copy_is_written_through_if_a_session_would_load_no_more(client, engine):
+    forums = client.cache("forums", ttl=3600, intent=600)
+
+    @forums.cached("forum")
+    def forum() -> Forum:
+        with Session(engine) as session:
+            session.execute(Forum.__table__.insert().values(id=1, name="old"))
+            return session.get(Forum, 1)
+
+    forum()
+    copy = forum()
+    copy.name = "new"
+    assert forums.write_through(forum.key(), copy, lambda _: None).published
+    assert forum().name == "new"
 
 
 class Thread(Base):

@@ -13,6 +13,7 @@ from typing import Any, Final
 from fencepost._core.load_warnings import warn_after_load
 
 _EAGER: Final = ("joined", "selectin", "subquery", "immediate", False)
+_NEVER_LAZY: Final = ("raise", "write_only", "dynamic")
 _reported_missing: Final[set[tuple[type, str]]] = set()
 
 
@@ -29,7 +30,13 @@ def omitted_by_copy(state: Any, fields: Iterable[str]) -> set[str]:
     if stored is None or state.session_id:
         return set()
     unloaded: set[str] = state.unloaded.intersection(to_load(state, fields))
-    return unloaded.difference(stored)
+    return unloaded.difference(stored, _never_loaded(state.mapper))
+
+
+def _never_loaded(mapper: Any) -> set[str]:
+    """Return the attributes that even a row in a session does not load when they are read."""
+    links = {link.key for link in mapper.relationships if link.lazy in _NEVER_LAZY}
+    return links | default_columns(mapper)[1]
 
 
 def to_load(state: Any, fields: Iterable[str]) -> list[str]:
