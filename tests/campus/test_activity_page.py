@@ -80,8 +80,11 @@ async def test_page_names_the_activity_and_keeps_its_text_as_text(api):
         ("資料はhttps://a.example/2027年度.pdf です", ["https://a.example/2027年度.pdf"]),
         ("详见https://a.example/5G网络/123", ["https://a.example/5G网络/123"]),
         ("地图https://a.example/?q=3号楼&z=17", ["https://a.example/?q=3号楼&z=17"]),
-        ("详见https://a.example/2027年/表(新).pdf", ["https://a.example/2027年/表(新).pdf"]),
-        ("地図はhttps://a.example/JR新宿駅/@35.6,17z", ["https://a.example/JR新宿駅/@35.6,17z"]),
+        (
+            "详见https://a.example/2027年/表%20(1.2).pdf",
+            ["https://a.example/2027年/表%20(1.2).pdf"],
+        ),
+        ("地図はhttps://a.example/JR新宿+東口/@35.6", ["https://a.example/JR新宿+東口/@35.6"]),
         ("请访问https://abc商店.中国/a", ["https://abc商店.中国/a"]),
         ("点击https://a.example/b报名10/15截止", ["https://a.example/b"]),
         ("javascript:a() ftp://a.example www.example.org a@example.org https:// http://.", []),

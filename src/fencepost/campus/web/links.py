@@ -21,7 +21,7 @@ _PART: Final = rf"(?:{_CHARACTER}|\({_CHARACTER}*\)|\[{_CHARACTER}*\])"  # Brack
 # a word therefore ends an address only after its host, or if one also precedes the address.
 _CJK: Final = r"[\u3005\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uff66-\uff9f]"
 # The word is part of the address if a domain, an extension, a parameter or a path follows it.
-_GOES_ON: Final = rf"[\w/()-]*(?:\.[A-Za-z]|&\w+=)|{_CJK}+(?:\.{_CJK}+)?/[0-9A-Za-z@]"
+_GOES_ON: Final = rf"[\w/()%+.-]*(?:\.[A-Za-z]|&\w+=|/@)|{_CJK}+(?:\.{_CJK}+)?/[0-9A-Za-z]"
 _BEFORE_CJK: Final = rf"(?=[,;!]?{_CJK})(?!{_GOES_ON})"
 _HOST_ONLY: Final = rf"{_SCHEME}(?ai:[\w.-]+\.(?:[a-z]{{2,}}|\d+)(?::\d+)?){_BEFORE_CJK}"
 _BETWEEN_WORDS: Final = rf"(?<={_CJK}){_SCHEME}(?:(?!{_CJK}){_PART})+(?<=[0-9A-Za-z)]){_BEFORE_CJK}"
