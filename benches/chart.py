@@ -9,7 +9,7 @@ from html import escape
 from benches.rounds import Row
 from benches.tables import number
 
-_WIDTH, _LEFT, _RIGHT, _TOP, _ROW_HEIGHT = 760, 220, 560, 62, 22
+_WIDTH, _LEFT, _RIGHT, _TOP, _ROW_HEIGHT = 1000, 320, 800, 62, 22
 _FASTER, _SLOWER = "#3b82c4", "#e08a2e"
 
 
@@ -30,7 +30,7 @@ def render(rows: Sequence[Row]) -> str:
     shapes = [_text(_WIDTH // 2, 20, title, "middle")]
     for tick in (2.0**power for power in range(first, last + 1)):
         shapes.append(_line(f"M{x(tick)} {_TOP - 8}V{bottom}", "#555" if tick == 1 else "#ddd"))
-        shapes.append(_text(x(tick), _TOP - 18, f"{tick:g}x", "middle"))
+        shapes.append(_text(x(tick), _TOP - 18, f"{number(tick)}x", "middle"))
     for index, (work, peer, (lower, median, upper)) in enumerate(bars):
         y = _TOP + _ROW_HEIGHT * index + _ROW_HEIGHT // 2
         shapes += [
