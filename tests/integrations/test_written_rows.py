@@ -365,11 +365,12 @@ class Forum(MappedAsDataclass, Base):
 
 def test_copy_is_written_through_if_a_session_would_load_no_more(client, engine):
     forums = client.cache("forums", ttl=3600, intent=600)
+    with engine.begin() as connection:
+        connection.execute(Forum.__table__.insert().values(id=1, name="old"))
 
     @forums.cached("forum")
     def forum() -> Forum:
         with Session(engine) as session:
-            session.execute(Forum.__table__.insert().values(id=1, name="old"))
             return session.get(Forum, 1)
 
     forum()
