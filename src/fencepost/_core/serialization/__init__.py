@@ -4,4 +4,5 @@
 the types that msgpack would change, with the help of ``instances``, ``orm_rows`` and ``columns``.
 ``hints`` resolves annotations, and ``call_keys`` builds a key from a call's arguments.
 ``partial_rows`` finds what an ORM row lacks. ``dates`` has the classes that a frozen clock replaces.
+``addresses`` represents URLs and IP addresses in a key.
 """

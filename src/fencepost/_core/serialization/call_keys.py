@@ -21,6 +21,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from fencepost._core.serialization.addresses import address_text
 from fencepost._core.serialization.dates import Standard
 from fencepost._core.serialization.hints import field_names, lazy_signature
 from fencepost._core.serialization.values import to_standard
@@ -28,6 +29,7 @@ from fencepost.errors import Refused
 
 _NEEDS_ESCAPE: Final = re.compile(r"[^A-Za-z0-9_.]")
 _SEPARATORS: Final = ":/|,;= "
+_TOO_DEEP: Final = "an argument is nested too deeply to be part of a key"
 _UNORDERED_EQUALITY: Final[tuple[object, ...]] = (
     dict.__eq__,
     Mapping.__eq__,
@@ -45,80 +47,103 @@ def encode_argument(value: Any) -> str:
     try:
         return _encode(value)
     except RecursionError:
-        raise Refused("an argument is nested too deeply to be part of a key") from None
+        raise Refused(_TOO_DEEP) from None
 
 
-def _encode(value: Any) -> str:
-    kind = type(value)
-    if kind is int:
-        try:
-            return str(value)
-        except ValueError:
-            raise Refused("an integer has too many digits to be part of a key") from None
-    if kind is str:
-        return _encode_string(value)
-    if value is None or kind is bool:
-        return f"!{value}"
-    if isinstance(value, enum.Enum):
-        # A flag is encoded by value, because bits without a member have no name.
-        member = str(value.value if isinstance(value, enum.Flag) else value.name)
-        return f"!{_class_name(kind)}.{_escape(member)}"
-    if kind is float:
-        return f"~{_escape(repr(value))}"
-    if kind is bytes:
-        return f"!b.{value.hex()}"
-    if kind in (Standard.datetime, Standard.date, datetime.time):
-        # Two zones can have the same offset today and different offsets after date arithmetic.
-        zone = getattr(getattr(value, "tzinfo", None), "key", None) or "UTC"
-        suffix = ("" if zone == "UTC" else f"[{zone}]") + "[fold]" * getattr(value, "fold", 0)
-        return f"!{kind.__name__}.{_escape(value.isoformat() + suffix)}"
-    if kind in (uuid.UUID, decimal.Decimal, datetime.timedelta, pathlib.PosixPath):
-        return f"!{kind.__name__}.{_escape(str(value))}"
-    if kind is tuple:
-        return f"({','.join(map(_encode, value))})"
-    if kind is list:
-        return f"[{','.join(map(_encode, value))}]"
-    if kind in (set, frozenset):
-        return f"<{','.join(sorted(map(_encode, value)))}>"
-    return _encode_object(value)
+def encode_without_addresses(value: Any) -> str:
+    """Encode like ``encode_argument``, but refuse a value that contains a URL or another address.
+
+    A lock's name and a closure's origin have a fallback for a refused value. Processes of all
+    releases must agree on both, so the set of values that they refuse must never change.
+    """
+    try:
+        return _encode_without_addresses(value)
+    except RecursionError:
+        raise Refused(_TOO_DEEP) from None
 
 
-def _encode_object(value: Any) -> str:
-    kind: Any = type(value)
-    name = _class_name(kind)
-    if isinstance(value, type):
-        if "<locals>" not in value.__qualname__:
-            return f"!class.{_class_name(value)}"
-    elif callable(cache_key := getattr(value, "__cache_key__", None)):
-        return f"@{name}.{_encode(cache_key())}"
-    elif isinstance(value, str):
-        # Templates escape a plain string but not one that is marked as safe HTML.
-        marker = f"@{name}." if hasattr(value, "__html__") else ""
-        return marker + _encode_string(str.__str__(value))
-    elif isinstance(value, Mapping):
-        if (pairs := _ordered_pairs(value)) is not None:
-            return f"@{name}.{_encode(pairs)}"
-        items = sorted(f"{_encode(key)}={_encode(item)}" for key, item in value.items())
-        return f"*({','.join(items)})"
-    elif isinstance(value, tuple) and hasattr(value, "_fields"):
-        return f"@{name}.{_encode(tuple(value))}"
-    elif (
-        (names := field_names(kind)) is not None
-        and kind.__eq__ is not object.__eq__
-        and not hasattr(kind, "__mapper__")  # Reading an ORM row's fields can run queries.
-    ):
-        fields = {field: getattr(value, field) for field in names}
-        if hasattr(value, "model_fields_set"):
-            fields["__pydantic_fields_set__"] = value.model_fields_set
-        return f"@{name}.{_encode(getattr(value, '__dict__', {}) | fields)}"
-    elif (standard := to_standard(value)) is not None:
-        return _encode(standard)
-    elif isinstance(value, int | float):
-        return _encode(int.__int__(value) if isinstance(value, int) else float.__float__(value))
-    raise Refused(
-        f"a {kind.__qualname__} cannot be part of a key; pass a key template that leaves it out or a "
-        "key function that uses its id, or define __cache_key__() on its class"
-    )
+def _encoder(*, addresses: bool) -> Callable[[Any], str]:
+    """Return a function that encodes a value and its parts. Methods would make that slower."""
+
+    def encode(value: Any) -> str:
+        kind = type(value)
+        if kind is int:
+            try:
+                return str(value)
+            except ValueError:
+                raise Refused("an integer has too many digits to be part of a key") from None
+        if kind is str:
+            return _encode_string(value)
+        if value is None or kind is bool:
+            return f"!{value}"
+        if isinstance(value, enum.Enum):
+            # A flag is encoded by value, because bits without a member have no name.
+            member = str(value.value if isinstance(value, enum.Flag) else value.name)
+            return f"!{_class_name(kind)}.{_escape(member)}"
+        if kind is float:
+            return f"~{_escape(repr(value))}"
+        if kind is bytes:
+            return f"!b.{value.hex()}"
+        if kind in (Standard.datetime, Standard.date, datetime.time):
+            # Two zones can have the same offset today and different offsets after date arithmetic.
+            zone = getattr(getattr(value, "tzinfo", None), "key", None) or "UTC"
+            suffix = ("" if zone == "UTC" else f"[{zone}]") + "[fold]" * getattr(value, "fold", 0)
+            return f"!{kind.__name__}.{_escape(value.isoformat() + suffix)}"
+        if kind in (uuid.UUID, decimal.Decimal, datetime.timedelta, pathlib.PosixPath):
+            return f"!{kind.__name__}.{_escape(str(value))}"
+        if kind is tuple:
+            return f"({','.join(map(encode, value))})"
+        if kind is list:
+            return f"[{','.join(map(encode, value))}]"
+        if kind in (set, frozenset):
+            return f"<{','.join(sorted(map(encode, value)))}>"
+        return encode_object(value)
+
+    def encode_object(value: Any) -> str:
+        kind: Any = type(value)
+        name = _class_name(kind)
+        if isinstance(value, type):
+            if "<locals>" not in value.__qualname__:
+                return f"!class.{_class_name(value)}"
+        elif callable(cache_key := getattr(value, "__cache_key__", None)):
+            return f"@{name}.{encode(cache_key())}"
+        elif isinstance(value, str):
+            # Templates escape a plain string but not one that is marked as safe HTML.
+            marker = f"@{name}." if hasattr(value, "__html__") else ""
+            return marker + _encode_string(str.__str__(value))
+        elif isinstance(value, Mapping):
+            if (pairs := _ordered_pairs(value)) is not None:
+                return f"@{name}.{encode(pairs)}"
+            items = sorted(f"{encode(key)}={encode(item)}" for key, item in value.items())
+            return f"*({','.join(items)})"
+        elif isinstance(value, tuple) and hasattr(value, "_fields"):
+            return f"@{name}.{encode(tuple(value))}"
+        elif (
+            (names := field_names(kind)) is not None
+            and kind.__eq__ is not object.__eq__
+            and not hasattr(kind, "__mapper__")  # Reading an ORM row's fields can run queries.
+        ):
+            fields = {field: getattr(value, field) for field in names}
+            if hasattr(value, "model_fields_set"):
+                fields["__pydantic_fields_set__"] = value.model_fields_set
+            return f"@{name}.{encode(getattr(value, '__dict__', {}) | fields)}"
+        elif (standard := to_standard(value)) is not None:
+            return encode(standard)
+        elif isinstance(value, int | float):
+            return encode(int.__int__(value) if isinstance(value, int) else float.__float__(value))
+        if addresses and (address := address_text(value)) is not None:
+            return f"!{name}.{_escape(address)}"
+        raise Refused(
+            f"a {kind.__qualname__} cannot be part of a key; if it does not affect the result, "
+            "pass a key template that leaves it out. Otherwise pass a key function that uses its "
+            "id, or define __cache_key__() on its class"
+        )
+
+    return encode
+
+
+_encode: Final = _encoder(addresses=True)
+_encode_without_addresses: Final = _encoder(addresses=False)
 
 
 def _ordered_pairs(mapping: Any) -> list[Any] | None:

@@ -22,13 +22,16 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import product
 from typing import Final, NamedTuple
 
+from fencepost._core.serialization.addresses import parse_addresses
 from fencepost._core.serialization.call_keys import encode_argument
 from fencepost.cache.functions.parameters import PARSERS, printing_as
 
 Forms = dict[str, bool]
 """Keys, each with whether its invalidation leaves a change record."""
 
-_MARKER: Final = r"['~]|!(?:UUID|Decimal|date|time|datetime|timedelta|PosixPath)\.|!(?=\w+$)"
+_MARKER: Final = (
+    r"['~]|!(?:UUID|Decimal|date|time|datetime|timedelta|PosixPath|ipaddress\.\w+)\.|!(?=\w+$)"
+)
 _SCALAR: Final = re.compile(rf"(?:{_MARKER})?([\w.%-]*)", re.ASCII)
 _ESCAPE: Final = re.compile(r"%([0-9A-F]{1,6})\.")
 _INTEGER: Final = re.compile(r"'?-?[0-9]+")
@@ -142,6 +145,7 @@ def _forms(encoded: str, classes: Collection[type]) -> list[str]:
     if pathlib.Path in classes or pathlib.PosixPath in classes:  # Almost any text is a path.
         values.append(pathlib.PosixPath(text))
     forms = [encode_argument(value) for value in values if str(value) == text]
+    forms += map(encode_argument, parse_addresses(text, classes))
     return list(dict.fromkeys([*forms, encoded]))
 
 
