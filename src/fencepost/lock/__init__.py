@@ -4,7 +4,7 @@
 a ``lease`` with ``options``, and ``manager`` ties it to a block. ``protocol`` runs ``scripts`` on
 one server, ``shared`` allows several holders, and ``quorum`` uses several servers. Locks reach
 their client's ``services`` through ``context``. ``fenced`` checks tokens in Redis, and ``sweep``
-cleans up after crashes.
+cleans up after crashes. ``wrappers`` checks that a decorated function runs under its lock.
 """
 
 from fencepost._core.fenced import Fenced

@@ -23,7 +23,11 @@ from fencepost._core import validate
 from fencepost._core.aio import token
 from fencepost._core.keys import shorten
 from fencepost._core.port import Waiter, run_sync
-from fencepost._core.serialization.call_keys import KeyTemplate, encode_argument, function_name
+from fencepost._core.serialization.call_keys import (
+    KeyTemplate,
+    encode_without_addresses,
+    function_name,
+)
 from fencepost._core.validate import Duration
 from fencepost.errors import LockTimeout, Refused
 from fencepost.lock.context import LockContext
@@ -33,6 +37,7 @@ from fencepost.lock.manager import AsyncManager, L, Manager, OpenBlocks, SyncMan
 from fencepost.lock.options import MAX_FENCE, LeaseOptions
 from fencepost.lock.protocol import OVERTAKES, AcquireCleanup, AcquireRequest, LockTarget
 from fencepost.lock.services import Services
+from fencepost.lock.wrappers import AsyncCheck, SyncCheck
 from fencepost.observe import log
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
@@ -149,20 +154,23 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
     def __call__(self, function: F) -> F:
         """Decorate a coroutine function so that each call holds a lease.
 
-        ``{parameter}`` fields in the name are filled in from the arguments of each call.
+        ``{parameter}`` fields in the name are filled in from the arguments of each call. The
+        ``async def`` may be under plain decorators that use ``functools.wraps``.
 
         Raises:
-            Refused: The function is a generator or is not a coroutine function.
+            Refused: The function is a generator, or neither is nor wraps a coroutine function.
         """
-        _reject_generator(function)
-        if not inspect.iscoroutinefunction(function):
-            raise Refused(f"{function!r} is not a coroutine function; use Client to decorate it")
+        check = AsyncCheck(function)
         template = name_template(self.name, function)
 
         @functools.wraps(function)
         async def locked(*args: Any, **kwargs: Any) -> Any:
             async with self._renamed(template(args, kwargs)) if template else self:
-                return await function(*args, **kwargs)
+                result = function(*args, **kwargs)
+                if inspect.isawaitable(result):
+                    return await result
+                check.note_plain_result()
+                return result
 
         return cast("F", locked)
 
@@ -228,27 +236,20 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
         ``{parameter}`` fields in the name are filled in from the arguments of each call.
 
         Raises:
-            Refused: The function is a generator or a coroutine function.
+            Refused: The function is a generator or a coroutine function. If another decorator
+                hides that, the call raises the error before the body runs.
         """
-        _reject_generator(function)
-        if inspect.iscoroutinefunction(function):
-            raise Refused(f"{function!r} is a coroutine function; use AsyncClient to decorate it")
+        check = SyncCheck(function)
         template = name_template(self.name, function)
 
         @functools.wraps(function)
         def locked(*args: Any, **kwargs: Any) -> Any:
             with self._renamed(template(args, kwargs)) if template else self:
-                return function(*args, **kwargs)
+                result = function(*args, **kwargs)
+                check.check_result(result)
+                return result
 
         return cast("F", locked)
-
-
-def _reject_generator(function: Callable[..., Any]) -> None:
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise Refused(
-            f"{function!r} is a generator, so its body would run after the release; "
-            "use a with block inside it, and set max_hold if its caller may never close it"
-        )
 
 
 class NameTemplate:
@@ -299,7 +300,7 @@ def _encode(value: object) -> str:
     if value is None or isinstance(value, _SCALARS):
         return f"{value}"
     try:
-        return encode_argument(value)
+        return encode_without_addresses(value)
     except Refused as error:
         raise Refused(
             f"a {type(value).__qualname__} cannot be part of a lock name; "

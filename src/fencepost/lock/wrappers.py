@@ -1,0 +1,166 @@
+"""Check that a decorated function runs its body while the lock is held.
+
+Calling an ``async def`` or a generator only creates an object, and the body runs later. A plain
+decorator in between, such as a timer, hides the kind of function. It may also run the body to its
+end, as ``async_to_sync`` does. So only the result of a call shows whether the body has run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+from collections.abc import Callable, Coroutine
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, MethodType
+from typing import Any, Final
+
+from fencepost._core.serialization.call_keys import function_name
+from fencepost.errors import Refused
+from fencepost.observe import log
+
+_MAX_LAYERS: Final = 200
+"""This ends the search if wrappers refer to each other, or if a proxy invents attributes."""
+_ANY_ARGUMENTS: Final = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
+_FUNCTION_TYPES: Final = (FunctionType, MethodType, functools.partial)
+_CONTEXT_MANAGERS: Final = (
+    contextlib.AbstractContextManager,
+    contextlib.AbstractAsyncContextManager,
+)
+
+
+class _Check:
+    """The checks of one decorated function. It refuses a generator at once."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        if _is_generator(function):
+            raise _generator_error(function)
+        self._function = function
+        self._warned = False
+
+    def _warn_once(self, problem: str) -> None:
+        if not self._warned:
+            self._warned = True
+            log.warning("%s %s", function_name(self._function), problem)
+
+
+class AsyncCheck(_Check):
+    """The checks of a function under an async lock.
+
+    Raises:
+        Refused: The function is a generator, or neither is nor wraps an ``async def``.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        super().__init__(function)
+        layers = _layers(function, undeclared=False)
+        if any(map(inspect.iscoroutinefunction, layers)):
+            return
+        if any(map(_is_generator, layers)):
+            raise _generator_error(function)
+        raise Refused(
+            f"{function!r} is not a coroutine function; if it returns a coroutine, put the lock "
+            "directly on the async def, or await the call in an `async with` block. If it has "
+            "finished its work when it returns, use Client to decorate it"
+        )
+
+    def note_plain_result(self) -> None:
+        """Warn about a wrapper that returned nothing to await. It is too late to refuse the call."""
+        self._warn_once(
+            "returned nothing to await, so the lock does not cover work that it left running; "
+            "if a decorator starts the async def in the background, put the lock below it. If the "
+            "decorator runs the async def to its end, use Client"
+        )
+
+
+class SyncCheck(_Check):
+    """The checks of a function under a sync lock.
+
+    Raises:
+        Refused: The function is a generator or a coroutine function.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        super().__init__(function)
+        if inspect.iscoroutinefunction(function):
+            raise Refused(f"{function!r} is a coroutine function; use AsyncClient to decorate it")
+        layers = _layers(function, undeclared=True)
+        self._wraps_async = any(map(inspect.iscoroutinefunction, layers))
+        self._wraps_generator = any(map(_is_generator, layers))
+
+    def check_result(self, result: object) -> None:
+        """Raise ``Refused`` if the result is the wrapped function's body, which has yet to run."""
+        if self._wraps_async and isinstance(result, Coroutine):
+            result.close()
+            raise Refused(
+                f"{function_name(self._function)} wraps a coroutine function, whose body would "
+                "run after the release; use AsyncClient to decorate it"
+            )
+        if self._may_run_later(result):
+            self._warn_once(
+                "returned an awaitable, which runs after the lock's release; if the lock must cover "
+                "it, await it in an `async with` block of AsyncClient's lock. Otherwise replace "
+                "the decorator with a `with` block, which does not warn"
+            )
+        elif self._wraps_generator:
+            if isinstance(result, GeneratorType | AsyncGeneratorType):
+                raise _generator_error(self._function)
+            if isinstance(result, _CONTEXT_MANAGERS):
+                self._warn_once(
+                    "returned a context manager, which is entered after the lock's release; "
+                    "acquire the lock in a block inside the function, around its yield"
+                )
+
+    def _may_run_later(self, result: object) -> bool:
+        """Return whether the result is work that only an ``await`` starts, unlike a task."""
+        if self._wraps_async:
+            return inspect.isawaitable(result) and not asyncio.isfuture(result)
+        return type(result) is CoroutineType
+
+
+def _layers(function: Callable[..., Any], *, undeclared: bool) -> list[Any]:
+    """Return a callable and all that it wraps.
+
+    With ``undeclared``, this includes what a decorator without ``functools.wraps`` may wrap.
+    """
+    layers: list[Any] = [function]
+    for layer in layers:
+        call = type(layer).__call__
+        inner = [getattr(layer, "__wrapped__", None)]
+        if isinstance(layer, functools.partial):
+            inner.append(layer.func)
+        elif inspect.ismethod(layer):
+            inner.append(layer.__func__)
+        elif inspect.isfunction(call):
+            inner.append(call)
+        if undeclared and inner[0] is None:
+            inner += _held_by_wrapper(layer)
+        if len(layers) < _MAX_LAYERS:
+            layers += filter(callable, inner)
+    return layers
+
+
+def _held_by_wrapper(layer: Any) -> list[Any]:
+    """Return the variables or attributes of a callable that takes ``*args`` and ``**kwargs``."""
+    function = layer if inspect.isfunction(layer) else type(layer).__call__
+    if not inspect.isfunction(function):
+        return []
+    if function.__code__.co_flags & _ANY_ARGUMENTS != _ANY_ARGUMENTS:
+        return []
+    held = list(getattr(layer, "__dict__", {}).values())
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # The variable is not set yet.
+            held.append(cell.cell_contents)
+    # Other objects may be lazy proxies, which load their target when they are inspected.
+    return [value for value in held if type(value) in _FUNCTION_TYPES]
+
+
+def _is_generator(function: object) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def _generator_error(function: object) -> Refused:
+    return Refused(
+        f"{function_name(function)} is a generator, so its body would run after the release; "
+        "use a with block inside it, and set max_hold if its caller may never close it"
+    )
