@@ -21,8 +21,9 @@ import weakref
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
-from fencepost._core.serialization.call_keys import encode_argument, function_name
+from fencepost._core.serialization.call_keys import encode_without_addresses, function_name
 from fencepost._core.serialization.codec import ORIGIN_PART
+from fencepost.cache.functions.main_module import innermost, is_interactive, name_with_page
 from fencepost.errors import Refused
 
 _MAX_DEPTH: Final = 5
@@ -39,6 +40,7 @@ class FunctionIdentity:
         function: The callable.
         in_key: The parameters that are always part of the key, so that their defaults do not matter.
         captures: Whether to analyze what the callable captured. Otherwise its name identifies it.
+        default_key: Whether its name is part of its keys. Pages and notebooks are told apart only then.
 
     Attributes:
         name: The dotted name.
@@ -46,12 +48,20 @@ class FunctionIdentity:
         digest: A hash of the code and the captured constants.
         constants_digest: A hash of the captured constants alone.
         origin: The marker for stored values, or empty if the name identifies the callable.
+        is_interactive: Whether it runs code from a notebook, so that only the digest identifies it.
     """
 
     def __init__(
-        self, function: Callable[..., Any], in_key: Collection[str] = (), *, captures: bool = True
+        self,
+        function: Callable[..., Any],
+        in_key: Collection[str] = (),
+        *,
+        captures: bool = True,
+        default_key: bool = False,
     ) -> None:
-        self.name = self.location = function_name(function)
+        self._default_key = default_key
+        self.name = self.location = self._name_of(function)
+        self.is_interactive = False
         self._code: list[str] = []
         self._constants: list[str] = []
         self._contents: list[str] = []
@@ -60,6 +70,7 @@ class FunctionIdentity:
         self._inner = inner = inspect.unwrap(function, stop=inspect.ismethod)
         if captures:
             self._visit_callable(function, 0)
+            self._visit_interactive(function)
         del self._inner, self._in_key
         self.digest = _hash(self._code, self._constants).hex()
         self.constants_digest = _hash(self._constants)
@@ -104,6 +115,15 @@ class FunctionIdentity:
         identity._objects = [object()]  # noqa: SLF001
         return identity
 
+    def _name_of(self, function: Any) -> str:
+        return name_with_page(function) if self._default_key else function_name(function)
+
+    def _visit_interactive(self, function: Any) -> None:
+        """Record the code of a notebook's function, even if it is below a decorator."""
+        if self._default_key and is_interactive(inner := innermost(function)):
+            self.is_interactive = True
+            self._code.append(analyze(inner.__code__)[0])
+
     def _visit_callable(self, function: Any, depth: int) -> None:
         if isinstance(function, functools.partial):
             self._visit_callable(function.func, depth)
@@ -140,7 +160,8 @@ class FunctionIdentity:
         if depth < _MAX_DEPTH and (
             inspect.isroutine(value) or isinstance(value, functools.partial)
         ):
-            self._constants.append(f"{name}={function_name(value)}")
+            self._constants.append(f"{name}={self._name_of(value)}")
+            self._visit_interactive(value)
             if not inspect.isfunction(value) or "<" in value.__code__.co_qualname:
                 self._visit_callable(value, depth + 1)
         elif not (_is_immutable(value) and _record(self._constants, name, value)):
@@ -176,7 +197,7 @@ def _reference(value: object) -> object:
 def _record(descriptions: list[str], name: str, value: object) -> bool:
     """Add a value to ``descriptions``, or return false if it cannot be part of a key."""
     try:
-        descriptions.append(f"{name}={encode_argument(value)}")
+        descriptions.append(f"{name}={encode_without_addresses(value)}")
     except (Refused, AttributeError):  # An object may still be running its __init__.
         return False
     return True

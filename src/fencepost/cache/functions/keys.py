@@ -2,7 +2,8 @@
 
 A default key is ``module.function(x=1)``. The first callable with a given name uses that form, and a
 different callable with the same name gets a suffix. Another process may meet them in another order, so
-stored values also carry the callable's origin, which the codec checks.
+stored values also carry the callable's origin, which the codec checks. A notebook's function always
+gets a suffix, because the first one after a restart may be an edited version.
 
 A template or a key function gives an exact key that the application may use elsewhere, so it cannot
 get a suffix. If two different callables produce the same such key, the later one bypasses the cache.
@@ -203,7 +204,9 @@ class FunctionKeys:
             self.parameters = template.fields
         elif callable(key):
             self.parameters = _used_parameters(self.signature, key)
-        self.identity = FunctionIdentity(function, self.parameters, captures=not complete)
+        self.identity = FunctionIdentity(
+            function, self.parameters, captures=not complete, default_key=key is None
+        )
         if complete and key is None and self.identity.name.endswith("<lambda>"):
             raise Refused("a lambda has no name for its key; pass a key with complete_key=True")
         needed = self.parameters
@@ -252,7 +255,7 @@ class FunctionKeys:
                 "are not shared with other instances and processes; pass complete_key=True if they "
                 "do not affect the result, or else a key template, or define __cache_key__() on the captured objects"
             )
-        elif identity.digest != first.digest:
+        elif identity.digest != first.digest or identity.is_interactive:
             self._suffix = f"#{identity.digest}"
         self.prefix = f"{identity.name}("
         self.build = self._default_key
