@@ -18,7 +18,7 @@ import functools
 import hmac
 import math
 import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
@@ -34,12 +34,13 @@ from fencepost._core.serialization.hints import (
 )
 from fencepost._core.serialization.instances import SCALAR_BASES, copy_all
 from fencepost._core.serialization.orm_rows import mapper_of, result_row_tag
+from fencepost._core.serialization.row_conversion import NO_DUMP, RowConverter, UnconvertibleRow
 from fencepost._core.serialization.values import (
     PLAIN_TYPES,
     LossLog,
     differences,
+    may_have_rows,
     measure,
-    minimum_size,
     to_standard,
 )
 from fencepost.errors import Refused
@@ -65,6 +66,7 @@ _FUNCTION_ADVICE: Final = (
 )
 _PICKLE_ADVICE: Final = 'to store any object, pass codec=Codec(format="pickle", secret=...)'
 _WITHOUT_ROW_TABLE: Final = 0x92  # The first byte of a msgpack array of two elements.
+_SCALAR_BASES: Final = tuple(SCALAR_BASES)
 _MIN_SECRET: Final = 16
 _SIGNATURE_BYTES: Final = 32
 
@@ -136,6 +138,7 @@ class Codec(Generic[T]):
         self._type: Any = Any if type is None else type
         self._from_annotation = False
         self._origin = b""
+        self._is_for_writes = False
         self._losses = LossLog("a cached value", _LOADER_ADVICE)
         self._exact_first = False
         try:
@@ -158,6 +161,11 @@ class Codec(Generic[T]):
     @functools.cached_property
     def _exact(self) -> ExactFormat:
         return ExactFormat(self._type, self._convert, self._losses, learn=self._from_annotation)
+
+    @functools.cached_property
+    def _rows(self) -> RowConverter:
+        # An annotation allows any subclass, but an explicit type drops a subclass's fields.
+        return RowConverter(self._type, self._losses.subject, narrows=not self._from_annotation)
 
     @functools.cached_property
     def fingerprint(self) -> bytes:
@@ -193,7 +201,9 @@ class Codec(Generic[T]):
         methods = ("encode", "decode", "as_read")
         return any(getattr(type(self), name) is not getattr(Codec, name) for name in methods)
 
-    def for_function(self, name: str, annotation: Any, origin: bytes) -> Codec[Any]:
+    def for_function(
+        self, name: str, annotation: Any, origin: bytes, *, writes: bool = False
+    ) -> Codec[Any]:
         """Return the codec for the results of one cached function. It is for internal use.
 
         Args:
@@ -201,16 +211,18 @@ class Codec(Generic[T]):
             annotation: Its return annotation, or ``Any``. An explicit ``type`` takes precedence.
             origin: A hash of its name followed by a hash of the values it captured, or empty. A
                 value whose origin has the same name but other captured values is not decoded.
+            writes: Whether it stores what other code writes to the function's keys.
         """
         if self._is_custom:
             return self
         codec = copy.copy(self)
-        vars(codec).pop("_exact", None)
-        vars(codec).pop("fingerprint", None)
-        codec._specialize(name, annotation, origin)  # noqa: SLF001
+        for derived in ("_exact", "_rows", "fingerprint"):
+            vars(codec).pop(derived, None)
+        codec._specialize(name, annotation, origin, writes)  # noqa: SLF001
         return codec
 
-    def _specialize(self, name: str, annotation: Any, origin: bytes) -> None:
+    def _specialize(self, name: str, annotation: Any, origin: bytes, writes: bool) -> None:
+        self._is_for_writes = writes
         advice = _FUNCTION_ADVICE if self._type is annotation is Any else _ADVICE
         self._losses, self._origin = LossLog(f"the result of {name}", advice), origin
         if self._type is Any and annotation is not Any:
@@ -253,17 +265,31 @@ class Codec(Generic[T]):
         """Return the value, or its conversion if it only has the fields of the declared class.
 
         It is for internal use, on values that other code writes to a cached function's key.
+
+        Raises:
+            Refused: The value is too large, or has a row that cannot be converted.
         """
         if self._keys:
             return value
-        self._check_size(minimum_size(value))
-        with contextlib.suppress(Exception):
-            result = self.decode_plain(self._encode(value))
-            for old, new in differences(value, result):
-                built = type(new) not in PLAIN_TYPES or type(new) is dict
-                if built and not isinstance(old, type(new)):
-                    return result
-        return value
+        size, kinds = measure(value)
+        self._check_size(size)
+        dumped = NO_DUMP
+        # Without its own decoder, a type such as a union of two classes would become plain data.
+        if self._checked is self._type:
+            with contextlib.suppress(Exception):  # An application's validator may raise anything.
+                result = self.decode_plain(self._encode(value))
+                if not (changes := differences(value, result)):
+                    return value
+                if any(_is_other_class(*pair) for pair in changes):
+                    dumped = result
+        fitted = self._convert_rows(value, kinds, dumped)
+        # The container of a converted row may need a conversion too.
+        return fitted if fitted is value or fitted is dumped else self.conform(fitted)
+
+    def _convert_rows(self, value: Any, kinds: Set[Any], dumped: Any = NO_DUMP) -> Any:
+        if self._type is not Any and may_have_rows(kinds):
+            return self._rows.convert(value, dumped)
+        return value if dumped is NO_DUMP else dumped
 
     def may_hold_rows(self, letter: str, data: bytes) -> bool:
         """Return false if the stored form shows that a value has no ORM row. It is for internal use."""
@@ -277,12 +303,13 @@ class Codec(Generic[T]):
         return not (letter == self.plain != "p" and self._from_annotation)
 
     def _serialize(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
-        size, is_plain = measure(value, keeps_references=bool(self._keys))
+        size, kinds = measure(value, keeps_references=bool(self._keys))
         self._check_size(size)
         if self._keys:
-            return self._pickle(value)
+            return self._pickle(self._convert_rows(value, kinds) if self._is_for_writes else value)
         if self._exact_first and (exact := self._try_exactly(value)):
             return exact
+        converts = not (self._from_annotation or converted)
         data = None
         try:
             data = self._encode(value)
@@ -293,18 +320,29 @@ class Codec(Generic[T]):
         except Refused:
             raise
         except Exception as error:  # An application's validator may raise anything.
+            if converts and (fitted := self._convert_rows(value, kinds)) is not value:
+                return self._serialize(fitted)
             if not (self._from_annotation or isinstance(error, BROKEN)):
                 raise
             return self._serialize_after_error(value, data, error)
-        if is_plain and self._checked is Any and self.plain == "m":
+        if self._checked is Any and self.plain == "m" and kinds <= PLAIN_TYPES:
             return "m", data, result  # msgpack changes nothing in such a value.
         if not (changes := differences(value, result)):
             return self.plain, data, result
         if not (losses := [pair for pair in changes if self._is_loss(*pair)]):
             # Store the converted value, so that fields which the type drops never reach the server.
-            return (
-                (self.plain, data, result) if converted else self._serialize(result, converted=True)
-            )
+            if converted:
+                return self.plain, data, result
+            fitted = self._convert_rows(value, kinds, result)
+            return self._serialize(fitted, converted=fitted is result)
+        if converts:
+            try:
+                fitted = self._convert_rows(value, kinds)
+            except UnconvertibleRow:  # A dump may still do, as it does for `type=dict`.
+                fitted = self._convert_rows(value, kinds, result)
+                self._losses.report(losses)
+            if fitted is not value:
+                return self._serialize(fitted, converted=fitted is result)
         # Without a declared type, programs rely on getting plain data, so only offsets are kept.
         only_offsets = all(isinstance(new, datetime.datetime) for _, new in losses)
         if (self._type is not Any or only_offsets) and (exact := self._try_exactly(value)):
@@ -457,21 +495,27 @@ class Codec(Generic[T]):
         return data
 
 
+def _is_other_class(old: Any, new: Any) -> bool:
+    """Return whether decoding has built a dict or an object from a value of an unrelated class."""
+    is_built = type(new) not in PLAIN_TYPES or type(new) is dict
+    return is_built and not isinstance(old, type(new))
+
+
 def of_model(value: Any) -> Any:
     """Convert a pydantic model or a scalar's subclass to plain data. It is msgspec's encode hook."""
+    if hasattr(value, "model_dump") and not isinstance(value, _SCALAR_BASES):
+        return value.model_dump(by_alias=True, round_trip=True)
     for base, to_builtin in SCALAR_BASES.items():
         if isinstance(value, base):
             return to_builtin(value)
     if result_row_tag(type(value)) in ("Record", "sqlite3.Row"):
         return dict(value)
-    if not hasattr(value, "model_dump"):
-        if (standard := to_standard(value)) is not None:
-            return standard
-        raise TypeError(
-            pydantic_v1_problem(type(value))
-            or f"{type(value).__name__} is not a builtin type, dataclass, Struct or pydantic model"
-        )
-    return value.model_dump(by_alias=True, round_trip=True)
+    if (standard := to_standard(value)) is not None:
+        return standard
+    raise TypeError(
+        pydantic_v1_problem(type(value))
+        or f"{type(value).__name__} is not a builtin type, dataclass, Struct or pydantic model"
+    )
 
 
 def as_model(type: Any, plain: Any) -> Any:

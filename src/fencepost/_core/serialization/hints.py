@@ -160,6 +160,11 @@ def field_names(cls: Any) -> tuple[str, ...] | None:
     return cls.__struct_fields__ if issubclass(cls, msgspec.Struct) else None
 
 
+def is_base_model(cls: Any) -> bool:
+    """Return whether a class is pydantic's ``BaseModel`` itself, which can validate nothing."""
+    return hasattr(cls, "model_validate") and cls.__base__ is object
+
+
 def pydantic_v1_problem(cls: type) -> str | None:
     """Return the reason to refuse a model of pydantic 1 or ``pydantic.v1``, or else None."""
     is_model = any(base.__module__ in ("pydantic.main", "pydantic.v1.main") for base in cls.__mro__)
@@ -189,7 +194,7 @@ def _layout(cls: Any) -> list[Any]:
         return [(m.name, m.value if isinstance(m.value, int | str) else "") for m in cls]
     fields = [
         (name, sorted({text for text, part in declared_types(hint) if part is not types.UnionType}))
-        for name, hint in _field_types(cls).items()
+        for name, hint in field_types(cls).items()
     ]
     stored_names = [*getattr(cls, "__struct_encode_fields__", ())]
     if issubclass(cls, tuple):
@@ -199,7 +204,7 @@ def _layout(cls: Any) -> list[Any]:
             (field.serialization_alias, field.validation_alias)
             for _, field in sorted(cls.model_fields.items())
         ]
-        stored_names += sorted(cls.__private_attributes__)
+        stored_names += sorted(getattr(cls, "__private_attributes__", ()))
     return [*sorted(fields), *stored_names]
 
 
@@ -223,7 +228,7 @@ def declared_types(annotation: Any, seen: set[type] | None = None) -> Iterator[t
         yield cls.__qualname__, cls
         if cls not in seen:
             seen.add(cls)
-            for name, field_type in _field_types(cls).items():
+            for name, field_type in field_types(cls).items():
                 yield name, cls
                 yield from declared_types(field_type, seen)
     elif hasattr(cls, "__supertype__"):  # It is a NewType.
@@ -235,11 +240,13 @@ def declared_types(annotation: Any, seen: set[type] | None = None) -> Iterator[t
         yield from declared_types(arg, seen)
 
 
-def _field_types(cls: Any) -> dict[str, Any]:
+def field_types(cls: Any) -> dict[str, Any]:
+    """Return the declared type of each field or mapped attribute of a class."""
     mapped = {} if orm_rows.mapper_of(cls) is None else orm_rows.attribute_types(cls)
     if hasattr(cls, "model_validate"):
         # Forward references are otherwise resolved only by the first validation.
-        cls.model_rebuild(raise_errors=False)
+        if not is_base_model(cls):
+            cls.model_rebuild(raise_errors=False)
         fields = {name: field.annotation for name, field in cls.model_fields.items()}
         return mapped | fields | {"__pydantic_extra__": Any}
     if mapped or (field_names(cls) is None and not issubclass(cls, tuple | dict)):

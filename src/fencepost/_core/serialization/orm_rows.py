@@ -9,8 +9,9 @@ import contextlib
 import functools
 import logging
 import sys
+import types
 import weakref
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, ClassVar, Final
 
 from fencepost._core import undocumented
@@ -55,6 +56,22 @@ def result_row_tag(cls: Any) -> str | None:
         if cls is getattr(sys.modules.get(module), name, None):
             return tag
     return None
+
+
+@functools.lru_cache(maxsize=1024)
+def is_row_class(cls: Any) -> bool:
+    """Return whether a class is mapped, or is that of a query's result rows."""
+    is_mapping = cls is getattr(sys.modules.get("sqlalchemy"), "RowMapping", None)
+    return is_mapping or mapper_of(cls) is not None or result_row_tag(cls) is not None
+
+
+def with_attributes(row: Any) -> Any:
+    """Return an object whose attributes are the columns of any kind of row."""
+    if mapper_of(type(row)):
+        return row
+    if not isinstance(row, Mapping):
+        row = dict(zip(undocumented.column_names(row), row, strict=False))
+    return types.SimpleNamespace(**{str(name): value for name, value in row.items()})
 
 
 def split_result_row(row: Any) -> tuple[Any, ...]:

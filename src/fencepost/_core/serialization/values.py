@@ -19,7 +19,7 @@ import operator
 import sys
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from itertools import chain, compress, islice, repeat
 from types import FunctionType, ModuleType
 from typing import Any, Final
@@ -28,7 +28,7 @@ from fencepost._core.load_warnings import warn_after_load
 from fencepost._core.serialization import orm_rows
 from fencepost._core.serialization.columns import Column, is_table, positions
 from fencepost._core.serialization.dates import Standard, replaced_class
-from fencepost._core.serialization.hints import CONTAINERS, field_names
+from fencepost._core.serialization.hints import CONTAINERS, declared_types, field_names, field_types
 from fencepost.observe import log
 
 PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
@@ -74,22 +74,22 @@ def minimum_size(value: Any) -> int:
     return measure(value)[0]
 
 
-def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, bool]:
-    """Return ``minimum_size``, and whether the value certainly consists of ``PLAIN_TYPES`` only.
+def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, Set[Any]]:
+    """Return ``minimum_size``, and the classes that it has met. ``object`` stands for unvisited parts.
 
     Each level of builtin data is measured at C speed. ``keeps_references`` is for a format such as
     pickle, which stores a shared container only once.
     """
     if (size := _small_plain_size(value)) is not None and not keeps_references:
-        return size, True
+        return size, PLAIN_TYPES
     size = 0
     key_size = 0
     parts = 0
     level = [value]
-    plain = True
+    met: set[Any] = set()
     for _ in range(_MAX_DEPTH):
         kinds = set(map(type, level))
-        plain = plain and kinds <= PLAIN_TYPES
+        met |= kinds
         if not kinds <= _BUILTIN:
             level = [part if type(part) in _BUILTIN else _as_builtin(part) for part in level]
             kinds = set(map(type, level))
@@ -106,8 +106,8 @@ def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, bool]:
             size += _decimal_size(level)
         if not (level := gc.get_referents(*level)):
             # The referents of a dict include its keys only sometimes, so a sum could be too large.
-            return max(size, key_size), plain
-    return size if keeps_references else max(size, _expanded_size(value)), False
+            return max(size, key_size), met
+    return size if keeps_references else max(size, _expanded_size(value)), {object}
 
 
 def _small_plain_size(value: Any) -> int | None:
@@ -196,8 +196,31 @@ def _verbatim_fields(cls: Any) -> list[str]:
     ]
 
 
+def may_have_rows(kinds: Set[Any]) -> bool:
+    """Return false if the classes that ``measure`` has met show that a value has no database row."""
+    return not kinds <= _BUILTIN and any(map(_may_hide_rows, kinds))
+
+
+@functools.lru_cache(maxsize=1024)
+def _may_hide_rows(cls: Any) -> bool:
+    """Return whether an instance can be a row, or have one in a part that ``measure`` skips."""
+    if cls is object or orm_rows.is_row_class(cls):
+        return True
+    if (names := field_names(cls)) is None:
+        return issubclass(cls, Mapping) and not issubclass(cls, dict)
+    skipped = {name for name in names if not name.startswith("__")} - {*_verbatim_fields(cls)}
+    hints = [field_types(cls).get(name, Any) for name in skipped]
+    classes = {part for hint in hints for _, part in declared_types(hint)}
+    return any(part is Any or field_names(part) or orm_rows.mapper_of(part) for part in classes)
+
+
 def rows_in(value: Any) -> list[Any]:
     """Return the state of each ORM row that is part of a value, including related rows."""
+    return states_of(parts_of(value))
+
+
+def parts_of(value: Any) -> Collection[Any]:
+    """Return the containers and objects in a value, or nothing if it is only builtin data."""
     with contextlib.suppress(ValueError):
         marshal.dumps(value)  # This succeeds, at C speed, only for builtin data.
         return []
@@ -207,8 +230,13 @@ def rows_in(value: Any) -> list[Any]:
         seen |= new
         kinds: Iterable[Any] = map(type, new.values())
         level = [*chain.from_iterable(map(operator.call, map(_parts_getter, kinds), new.values()))]
-    mapped = {kind for kind in set(map(type, seen.values())) if orm_rows.mapper_of(kind)}
-    rows = [row for row in seen.values() if type(row) in mapped]
+    return seen.values()
+
+
+def states_of(parts: Collection[Any]) -> list[Any]:
+    """Return the state of each ORM row among some objects."""
+    mapped = {kind for kind in set(map(type, parts)) if orm_rows.mapper_of(kind)}
+    rows = [row for row in parts if type(row) in mapped]
     # SQLModel's model_construct() gives a row no state.
     return [getattr(row, orm_rows.STATE) for row in rows if orm_rows.STATE in vars(row)]
 

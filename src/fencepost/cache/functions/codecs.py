@@ -42,7 +42,7 @@ class FunctionCodecs:
 
         @functools.cache
         def codec_of() -> Codec[Any] | None:
-            codec = base.for_function(function_name, type_of(), b"")
+            codec = base.for_function(function_name, type_of(), b"", writes=True)
             return None if codec == base else codec
 
         # A template without a prefix, or a key function, could match any key.

@@ -1,0 +1,460 @@
+"""A row that the declared type does not allow is converted from its attributes, or refused."""
+
+import sqlite3
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
+
+import msgspec
+import pydantic
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlmodel import Field, Relationship, SQLModel
+
+from fencepost import AsyncClient, Refused
+from fencepost._core.serialization import partial_rows, row_conversion
+from fencepost.cache import Codec
+from fencepost.cache.protocol import write
+
+pytestmark = pytest.mark.anyio
+SECRET = "example-hash"
+T = TypeVar("T")
+
+
+class Model(SQLModel, registry=orm.registry()):
+    pass
+
+
+class TeamBase(Model):
+    title: str
+
+
+class Team(TeamBase, table=True):
+    id: int = Field(primary_key=True)
+    token: str
+
+
+class UserBase(Model):
+    id: int = Field(primary_key=True)
+    name: str
+
+
+class User(UserBase, table=True):
+    password_hash: str
+    seen_at: datetime | None = None
+    team_id: int = Field(foreign_key="team.id")
+    team: Team = Relationship()
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class PlainTeam(Base):
+    __table__ = Team.__table__.to_metadata(Base.metadata)
+
+
+class PlainUser(Base):
+    __table__ = User.__table__.to_metadata(Base.metadata)
+    team = orm.relationship(PlainTeam)
+
+
+class Public(pydantic.BaseModel):
+    id: int
+    name: str
+
+
+class Lenient(pydantic.BaseModel):
+    id: int = 0
+    name: str = ""
+
+
+class WithTeam(Public):
+    team: TeamBase | None = None
+
+
+@dataclass
+class Record:
+    id: int
+    name: str
+
+
+@dataclass
+class Problem:
+    text: str
+
+
+@dataclass(frozen=True)
+class Page(Generic[T]):
+    items: list[T]
+
+
+ANN = Public(id=1, name="Ann")
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings(monkeypatch):
+    monkeypatch.setattr(partial_rows, "_reported_missing", set())
+    write._warn_of_refusal.cache_clear()
+
+
+def populate(connection):
+    Model.metadata.create_all(connection)
+    connection.execute(sa.insert(Team).values(id=1, title="Red", token=SECRET))
+    connection.execute(sa.insert(User).values(id=1, name="Ann", password_hash=SECRET, team_id=1))
+
+
+@pytest.fixture
+def session():
+    engine = sa.create_engine("sqlite://")
+    with engine.begin() as connection:
+        populate(connection)
+    with orm.Session(engine) as session:
+        yield session
+    engine.dispose()
+
+
+@pytest.fixture(params=["plain", "plain, expired", "SQLModel", "SQLModel, expired"])
+def row(request, session):
+    row = session.get(PlainUser if "plain" in request.param else User, 1)
+    if "expired" in request.param:
+        session.commit()
+    return row
+
+
+def reader(cache, annotation):
+    """Return a cached function with this annotation, whose every call must be a hit."""
+
+    def read(id):
+        raise LookupError("a miss")
+
+    read.__annotations__["return"] = annotation
+    return cache.cached("user:{id}")(read)
+
+
+def stored(client):
+    keys = client.command("KEYS", f"*{client.namespace}*:v")
+    return b"".join(client.command("GET", key) for key in keys)
+
+
+def written(annotation, value, typed=False, **settings):
+    """Return what a reader gets for a written value, and whether the secret was stored."""
+    base = Codec(annotation if typed else None, **settings)
+    codec = base if typed else base.for_function("f", annotation, b"", writes=True)
+    letter, data, _ = codec.prepare(value if typed else codec.conform(value))
+    return codec.decode(letter, data), SECRET.encode() in data
+
+
+WRITES = {
+    "set": lambda cache, key, value: cache.set(key, value),
+    "set_many": lambda cache, key, value: cache.set_many({key: value}),
+    "write_through": lambda cache, key, value: cache.write_through(key, value, lambda _: None),
+    "get": lambda cache, key, value: cache.get(key, lambda: value),
+    "get_many": lambda cache, key, value: cache.get_many([key], lambda _: {key: value}),
+    "refresh": lambda cache, key, value: cache.refresh(key, lambda: value),
+}
+
+
+@pytest.mark.parametrize("typed", [False, True])
+@pytest.mark.parametrize("method", WRITES)
+def test_each_write_stores_only_the_declared_fields(client, row, method, typed):
+    cache = client.cache("users", intent=600, **({"type": list[Public]} if typed else {}))
+    read = reader(cache, list[Public])
+    WRITES[method](cache, read.key(1), [row])
+    assert read(1) == [ANN]
+    assert b"Ann" in stored(client)
+    assert SECRET.encode() not in stored(client)
+
+
+def test_control_without_the_rule_the_whole_row_is_stored(client, session, monkeypatch):
+    monkeypatch.setattr(row_conversion._Walk, "convert", lambda _, value, allowed: value)
+    cache = client.cache("users")
+    read = reader(cache, Public)
+    cache.set(read.key(1), session.get(PlainUser, 1))
+    assert read(1).password_hash == SECRET
+    assert SECRET.encode() in stored(client)
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_write_behind_converts_for_readers_and_saves_what_the_cache_declares(
+    client, session, typed
+):
+    cache = client.cache("users", shards=1, **({"type": Public} if typed else {}))
+    read = reader(cache, Public)
+    saved = []
+    writer = cache.behind(lambda batch: saved.extend(entry.value for entry in batch))
+    row = session.get(User, 1)
+    session.commit()
+    writer.set(read.key(1), row)
+    assert read(1) == ANN
+    assert SECRET.encode() not in stored(client)
+    writer.drain()
+    assert saved == [ANN if typed else row.model_dump()]
+
+
+class AsStruct(msgspec.Struct, rename="upper", frozen=True):
+    id: int
+    name: str
+
+
+class AsDict(TypedDict):
+    id: int
+    name: str
+
+
+class AsTuple(NamedTuple):
+    id: int
+    name: str
+
+
+class Strict(Public, extra="forbid"):
+    pass
+
+
+class Aliased(Model):
+    id: int
+    name: str = Field(alias="userName")
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_row_becomes_each_kind_of_class(session, row, typed):
+    for cls in (Public, Lenient, Strict, Record, AsStruct, AsDict, AsTuple):
+        assert written(cls | None, row, typed) == (cls(id=1, name="Ann"), False)
+        session.expire_all()
+    assert written(Aliased, row, typed) == (Aliased(id=1, userName="Ann"), False)
+
+
+@dataclass(frozen=True)
+class Users(Page[Public]):
+    pass
+
+
+class Listing(pydantic.BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Envelope(msgspec.Struct, frozen=True):
+    user: Public
+
+
+SHAPES = {
+    "sequence": (Sequence[Public], lambda user: [user]),
+    "tuple": (tuple[Public, ...], lambda user: (user, user)),
+    "dict": (dict[str, list[Public]], lambda user: {"all": [user]}),
+    "generic": (Page[Public], lambda user: Page([user])),
+    "subclass of a generic": (Users, lambda user: Users([user])),
+    "struct": (Envelope, Envelope),
+}
+
+
+@pytest.mark.parametrize("typed", [False, True])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_row_inside_a_value_is_converted_in_a_copy(row, shape, typed):
+    annotation, wrap = SHAPES[shape]
+    value = wrap(row)
+    assert written(annotation, value, typed) == (wrap(ANN), False)
+    assert value == wrap(row)
+
+
+def test_row_is_converted_beside_a_part_that_needs_the_exact_format(row):
+    for cls in (Public, UserBase):
+        expected = cls(id=1, name="Ann"), Decimal(1)
+        assert written(tuple[cls, Any], (row, Decimal(1)), typed=True) == (expected, False)
+
+
+def test_row_takes_the_declared_type_of_its_place(row):
+    assert written(Listing[Public], Listing(items=[row])) == (Listing[Public](items=[ANN]), False)
+    assert written(Page[Public], {"items": [row]}) == (Page([ANN]), False)
+    (public, whole), _ = written(tuple[Public, type(row)], (row, row))
+    assert (public, type(whole), whole.password_hash) == (ANN, type(row), SECRET)
+
+
+def test_union_takes_the_one_class_that_fits(row):
+    assert written(Problem | Record, row) == (Record(1, "Ann"), False)
+    assert written(Problem | Record, Problem("none")) == (Problem("none"), False)
+    with pytest.raises(Refused, match="fits more than one"):
+        written(Public | Record, row)
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_related_row_is_loaded_and_narrowed(row, typed):
+    @dataclass
+    class Member:
+        team: TeamBase | None = None
+
+    team = TeamBase(title="Red")
+    assert written(WithTeam, row, typed) == (WithTeam(id=1, name="Ann", team=team), False)
+    assert written(Member, row, typed) == (Member(team), False)
+
+
+def test_subclass_stays_whole_under_an_annotation_and_type_narrows_it(session):
+    for _ in range(2):
+        row = session.get(User, 1)
+        session.commit()
+        assert written(UserBase, row, typed=True) == (UserBase(id=1, name="Ann"), False)
+        whole, has_secret = written(UserBase, row)
+        assert (type(whole), has_secret) == (User, True)
+
+
+class HasId(Protocol):
+    id: int
+
+
+@pytest.mark.parametrize("annotation", [PlainUser, Base, HasId, object, Public | PlainUser])
+def test_allowed_row_stays_whole(session, annotation):
+    assert type(written(annotation, session.get(PlainUser, 1))[0]) is PlainUser
+
+
+def test_own_result_of_a_function_stays_whole(client, session):
+    @client.cache("users").cached(complete_key=True)
+    def user() -> Public:
+        return session.get(PlainUser, 1)
+
+    assert type(user()) is type(user()) is PlainUser
+
+
+def test_pickle_for_a_function_is_converted_too(row):
+    assert written(list[Public], [row], format="pickle", secret="s" * 16) == ([ANN], False)
+
+
+def test_rows_of_queries_are_converted_only_to_a_class(session):
+    query = sa.select(PlainUser.__table__)
+    cursor = session.connection().connection.cursor()
+    cursor.row_factory = sqlite3.Row
+    rows = [session.execute(query).one(), session.execute(query).mappings().one()]
+    for row in (*rows, cursor.execute("SELECT * FROM user").fetchone()):
+        assert written(Strict, row) == (Strict(id=1, name="Ann"), False)
+        assert written(Record, row, typed=True) == (Record(1, "Ann"), False)
+    assert written(tuple, rows[0]) == (rows[0], True)
+    counted = session.execute(sa.select(PlainUser, sa.literal(3))).one()
+    assert written(tuple[Public, int], counted) == ((ANN, 3), False)
+
+
+def test_loaded_row_keeps_its_own_serializer():
+    class Masked(Model, table=True):
+        id: int = Field(primary_key=True)
+        name: str
+
+        @pydantic.field_serializer("name")
+        def mask(self, name):
+            return name[0]
+
+    assert written(Public, Masked(id=1, name="Ann"))[0] == Public(id=1, name="A")
+
+
+class Picky(Public):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def reject(cls, data):
+        raise RuntimeError(SECRET)
+
+
+@dataclass
+class Unrelated:
+    tags: list[str] = field(default_factory=list)
+
+
+@pytest.mark.parametrize(
+    "annotation", [Problem, Unrelated, Picky, list[Public], str, dict, PlainTeam]
+)
+def test_row_that_does_not_fit_is_refused_without_its_columns(session, annotation):
+    with pytest.raises(Refused, match="a PlainUser row cannot be converted") as caught:
+        written(annotation, session.get(PlainUser, 1))
+    assert SECRET not in str(caught.value)
+    assert caught.value.__suppress_context__
+
+
+@pytest.mark.parametrize("typed", [False, True])
+@pytest.mark.parametrize("annotation", [Public, Lenient, dict])
+def test_expired_row_without_a_session_is_refused(session, annotation, typed):
+    row = session.get(User, 1)
+    session.commit()
+    session.close()
+    with pytest.raises(Refused, match=r"a User row cannot be converted.*session\.refresh"):
+        written(annotation, row, typed)
+
+
+def test_dump_is_kept_if_only_a_relationship_cannot_load(session):
+    row = session.get(User, 1)
+    session.close()
+    assert written(WithTeam, row) == (WithTeam(id=1, name="Ann"), False)
+
+
+@pytest.mark.parametrize("model", [User, PlainUser])
+async def test_async_session_is_left_alone_and_the_advice_works(
+    server_url, namespace, sqlite_url, caplog, model
+):
+    engine = create_async_engine(sa.make_url(sqlite_url).set(drivername="sqlite+aiosqlite"))
+    async with engine.begin() as connection:
+        await connection.run_sync(populate)
+    async with (
+        AsyncClient.from_url(server_url, namespace=namespace, timeout=60) as client,
+        AsyncSession(engine) as session,
+    ):
+        cache = client.cache("users", intent=600)
+
+        @cache.cached("user:{id}")
+        async def read(id: int) -> Lenient:
+            raise LookupError("a miss")
+
+        row = await session.get(model, 1)
+        await cache.set(read.key(1), row)
+        result = await cache.write_through(read.key(1), row, lambda _: session.commit())
+        assert (result.reason, await cache.peek(read.key(1))) == ("refused", None)
+        assert "session.refresh(row, ['id', 'name'])" in caplog.text
+        with pytest.raises(Refused, match=r"session\.refresh\(row, \['id', 'name'\]\)"):
+            await cache.set(read.key(1), row)
+        assert (session.in_transaction(), engine.pool.checkedout()) == (False, 0)
+        await session.refresh(row, ["id", "name"])
+        await cache.set(read.key(1), row)
+        assert await read(1) == Lenient(id=1, name="Ann")
+    await engine.dispose()
+
+
+def test_conversion_does_not_flush_or_change_the_session(session):
+    row = session.get(User, 1)
+    session.add(Team(id=1, title="a duplicate", token=""))
+    assert written(WithTeam, row)[0].team.title == "Red"
+    assert (len(session.new), session.autoflush) == (1, True)
+    assert not session.dispatch.do_orm_execute
+
+
+@pytest.mark.parametrize("value", ["row", "dict"])
+def test_write_through_logs_a_validators_error_and_removes_the_entry(
+    client, session, caplog, value
+):
+    cache = client.cache("users", type=Picky, intent=600)
+    client.cache("users").set(1, "old")
+    value = session.get(PlainUser, 1) if value == "row" else {"id": 1}
+    for _ in range(2):
+        result = cache.write_through(1, value, lambda _: "saved")
+    assert (result.saved, result.reason) == ("saved", "refused")
+    assert client.cache("users").peek(1) is None
+    assert caplog.text.count("RuntimeError") == 1
+    assert SECRET not in caplog.text
+
+
+def test_failed_query_is_raised_only_while_the_save_is_uncommitted(client, session):
+    cache = client.cache("users", type=WithTeam, intent=600)
+    session.execute(sa.text("DROP TABLE team"))
+    row = session.get(User, 1)
+
+    def save(end):
+        row.name += "a"
+        end()
+
+    assert cache.write_through(1, row, lambda _: save(session.commit)).reason == "refused"
+    with pytest.raises(sa.exc.OperationalError):
+        cache.write_through(1, row, lambda _: save(session.flush))
+
+
+def test_value_without_rows_is_not_searched(monkeypatch):
+    monkeypatch.setattr(row_conversion, "parts_of", None)
+    prices = [{"id": 1, "name": "Ann", "price": Decimal(1)}]
+    for typed in (False, True):
+        assert written(list[Public], prices, typed)[0] == [ANN]
+        assert written(tuple[Record, Any], (Record(1, ""), Decimal(1)), typed)[0][1] == Decimal(1)
