@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from fencepost import Refused
 from fencepost.jobs import Backoff, JobFailed, Retry, Snooze, TaskOptions
 from fencepost.jobs.encoding import record
+from fencepost.jobs.worker.maintenance import Maintenance
 
 if TYPE_CHECKING:
     from numbers import Number
@@ -93,7 +94,13 @@ def test_arguments_and_results_keep_value_type_and_zone(client, annotation, valu
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value"), [(Booking, GroupBooking(INDIA, 3)), (Patch, Patch(internal=7))]
+    ("annotation", "value"),
+    [
+        (Booking, GroupBooking(INDIA, 3)),
+        (Patch, Patch(internal=7)),
+        (pydantic.BaseModel, Patch(at=INDIA, internal=7)),
+        (list[pydantic.BaseModel] | None, [Patch(name="a")]),
+    ],
 )
 def test_subclasses_and_excluded_or_unset_fields_arrive_unchanged(client, annotation, value):
     received = []
@@ -252,3 +259,30 @@ def test_argument_that_changes_is_sent_with_one_warning(client, annotation, sent
     assert len(caplog.records) == 1
     task.queue.worker().run(burst=True)
     assert received == [expected] * 2
+
+
+class Uninspectable(pydantic.BaseModel):
+    @classmethod
+    def model_rebuild(cls, **_):
+        raise RuntimeError("the schema is broken")
+
+
+@pytest.mark.parametrize("guarded", [True, False])
+def test_annotation_that_raises_stops_no_other_task(client, caplog, monkeypatch, guarded):
+    queue = echo_task(client, Uninspectable, []).queue
+    handle = queue.job(name="welcome")(lambda: "sent").send()
+    if not guarded:
+        monkeypatch.setattr(Maintenance, "_fields_of", lambda _, task: task.converter.fields)
+        with pytest.raises(RuntimeError, match="the schema is broken"):
+            queue.worker().run(burst=True)
+        return
+    queue.worker().run(burst=True)
+    assert handle.result() == "sent"
+    assert caplog.text.count("cannot read the annotations of task echo") == 1
+
+
+def test_result_under_the_annotation_basemodel_is_plain_data(client):
+    task = echo_task(client, pydantic.BaseModel, [])
+    handle = task.send(Patch(name="a"))
+    task.queue.worker().run(burst=True)
+    assert handle.result() == {"at": None, "name": "a"}

@@ -30,6 +30,7 @@ from fencepost._core.serialization.hints import (
     declared_types,
     field_names,
     fields_fingerprint,
+    is_base_model,
     pydantic_v1_problem,
 )
 from fencepost._core.serialization.instances import SCALAR_BASES, copy_all
@@ -536,6 +537,10 @@ def _validate_model(cls: Any, plain: Any, **options: bool) -> Any:
     except (LookupError, AttributeError) as error:
         # A "before" validator may accept only raw input, and not the model's own output.
         raise ValueError(f"a validator of {cls.__name__} raised {error!r}") from error
+    except RuntimeError:
+        if is_base_model(cls):
+            raise ValueError("BaseModel has no fields; annotate one of its subclasses") from None
+        raise
 
 
 def _as_model_by_name(cls: Any, plain: Any) -> Any:

@@ -30,7 +30,12 @@ import msgspec
 from fencepost._core.serialization import instances
 from fencepost._core.serialization.columns import Column
 from fencepost._core.serialization.exact import ExactFormat, _Decoder
-from fencepost._core.serialization.hints import declared_types, field_names, resolve_hints
+from fencepost._core.serialization.hints import (
+    declared_types,
+    field_names,
+    is_base_model,
+    resolve_hints,
+)
 from fencepost._core.serialization.values import LossLog, differences
 from fencepost.errors import Refused
 from fencepost.jobs.encoding.record import Body, Unreadable, error_message, from_plain, unpack
@@ -248,9 +253,16 @@ def _convertible(annotation: Any) -> Any:
     """Return the annotation, or ``Any`` if it is ambiguous in msgpack, like ``str | datetime``."""
     try:
         msgspec.msgpack.Decoder(annotation)
-    except (TypeError, NameError):
+    except Exception:  # An annotation is an arbitrary object.
         return Any
-    return annotation
+    return Any if _accepts_any_model(annotation) else annotation
+
+
+def _accepts_any_model(annotation: Any) -> bool:
+    """Return whether an annotation has pydantic's ``BaseModel``, a union of all its subclasses."""
+    if isinstance(annotation, type):
+        return is_base_model(annotation)
+    return any(map(_accepts_any_model, typing.get_args(annotation)))
 
 
 def _reject_other_schema(_: Any) -> Any:

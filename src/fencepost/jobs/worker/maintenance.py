@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -36,6 +37,7 @@ class Maintenance:
         self._cursor = 0
         self._warn_at = DEAD_WARNING
         self._log = ThrottledLog(per_minute=5)
+        self._unreadable_tasks: set[str] = set()
 
     async def step(self) -> float:
         """Do one bounded round, and return the seconds until the next one."""
@@ -101,7 +103,7 @@ class Maintenance:
         io, key = self._port, self._queue.context.keys.fields
         self._publish_at = io.now() + INTERVAL / 2
         tasks = list(self._tasks.by_name.values())
-        members = [f"{task.name} {field}" for task in tasks for field in task.converter.fields]
+        members = [f"{task.name} {field}" for task in tasks for field in self._fields_of(task)]
         with contextlib.suppress(FencepostError):  # A full server must still be drained.
             for batch in batches(members, protocol.MAX_BATCH):
                 now_ms = await protocol.server_time_ms(io)
@@ -110,11 +112,22 @@ class Maintenance:
                 await io.run(commands.raw("ZADD", key, *rows))
                 await io.run(commands.raw("ZREMRANGEBYSCORE", key, "-inf", now_ms))
 
+    def _fields_of(self, task: Task[..., Any]) -> set[str]:
+        """Return the fields that a task declares. A faulty annotation must not stop other tasks."""
+        try:
+            return task.converter.fields
+        except Exception as error:  # A model may raise anything when it is first inspected.
+            if task.name not in self._unreadable_tasks:
+                self._unreadable_tasks.add(task.name)
+                message = "cannot read the annotations of task %s, so its jobs may fail"
+                self._log.write(logging.WARNING, message, task.name, error=error, topic=task.name)
+            return set()
+
     async def known_elsewhere(self, task: Task[..., Any], fields: Iterable[str]) -> bool:
         """Return whether another live worker may declare one of the fields for a task."""
         # The bare name finds a field of a class that was renamed.
         names = {name for field in fields for name in (field, field.rpartition(".")[2])}
-        members = [f"{task.name} {name}" for name in names - task.converter.fields]
+        members = [f"{task.name} {name}" for name in names - self._fields_of(task)]
         key, io = self._queue.context.keys.fields, self._port
         try:
             for batch in batches(members, protocol.MAX_BATCH):
