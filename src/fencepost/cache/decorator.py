@@ -389,7 +389,10 @@ def _check_kind(function: Any, *, asynchronous: bool) -> None:
         raise Refused(f"cannot cache a {type(function).__name__}; write @cached() with parentheses")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise Refused(f"{function!r} is a generator, which cannot be cached; let it return a list")
-    if any(map(inspect.iscoroutinefunction, (function, type(function).__call__))) != asynchronous:
+    forms = [function, type(function).__call__]
+    if asynchronous:  # A plain decorator, such as a timer, passes the coroutine on.
+        forms.append(inspect.unwrap(function))
+    if any(map(inspect.iscoroutinefunction, forms)) != asynchronous:
         client = "sync" if asynchronous else "async"
         raise Refused(f"{function!r} is {client}; use the {client} client's cache for it")
 

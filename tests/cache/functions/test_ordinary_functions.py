@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import functools
 import sqlite3
 from decimal import Decimal
 
+import pydantic
 import pytest
 
 from fencepost import AsyncClient, Client, Refused
@@ -74,6 +76,30 @@ def test_asyncpg_record_keeps_a_repeated_column_name():
     codec = Codec().for_function("f", object, b"")
     record = codec.decode(*codec.encode(build_result_row("Record", ("a", "a"), 1, 2)))
     assert (repr(record), record["a"]) == ("<Record a=1 a=2>", 2)
+
+
+@pytest.mark.parametrize("many", [False, True])
+def test_any_model_comes_back_under_the_annotation_basemodel(client, many):
+    class Shipped(pydantic.BaseModel):
+        order: int
+
+    value = [Shipped(order=7)] if many else Shipped(order=7)
+    annotation = list[pydantic.BaseModel] if many else pydantic.BaseModel
+    assert [*miss_and_hit(client.cache("c"), value, annotation)] == [value] * 2
+
+
+@pytest.mark.anyio
+async def test_async_function_under_a_plain_decorator_is_cached(server_url, namespace):
+    loads = []
+
+    async def price(product):
+        loads.append(product)
+        return 49
+
+    async with AsyncClient.from_url(server_url, namespace=namespace, timeout=60) as client:
+        timed = functools.wraps(price)(lambda product: price(product))
+        cached = client.cache("c", beta=0).cached()(timed)
+        assert ([await cached(1), await cached(1)], loads) == ([49, 49], [1])
 
 
 class Plain:
