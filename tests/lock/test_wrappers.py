@@ -155,9 +155,10 @@ async def test_wrapped_generator_is_reported_unless_the_wrapper_reads_it(
     async def later() -> Any:
         yield 1
 
-    for generator in (rows, later):
-        with pytest.raises(Refused, match="is a generator"):
-            threads.lock()(timed(generator))()
+    assert [*threads.lock()(timed(rows))()] == [1]
+    assert [row async for row in threads.lock()(timed(later))()] == [1]
+    assert caplog.text.count("returned a generator") == 2
+    caplog.clear()
     with pytest.raises(Refused, match="is a generator"):
         rival.lock()(contextlib.asynccontextmanager(later))
     assert threads.lock()(functools.wraps(rows)(lambda: list(rows())))() == [1]

@@ -237,7 +237,7 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
 
         Raises:
             Refused: The function is a generator or a coroutine function. If another decorator
-                hides that, the call raises the error before the body runs.
+                hides a coroutine function, the call raises the error before the body runs.
         """
         check = SyncCheck(function)
         template = name_template(self.name, function)

@@ -23,6 +23,10 @@ _MAX_LAYERS: Final = 200
 """This ends the search if wrappers refer to each other, or if a proxy invents attributes."""
 _ANY_ARGUMENTS: Final = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
 _FUNCTION_TYPES: Final = (FunctionType, MethodType, functools.partial)
+_GENERATOR_ADVICE: Final = (
+    "so its body would run after the release; "
+    "use a with block inside it, and set max_hold if its caller may never close it"
+)
 _CONTEXT_MANAGERS: Final = (
     contextlib.AbstractContextManager,
     contextlib.AbstractAsyncContextManager,
@@ -89,7 +93,7 @@ class SyncCheck(_Check):
         self._wraps_generator = any(map(_is_generator, layers))
 
     def check_result(self, result: object) -> None:
-        """Raise ``Refused`` if the result is the wrapped function's body, which has yet to run."""
+        """Raise ``Refused`` if the result is the wrapped coroutine, and warn of other late work."""
         if self._wraps_async and isinstance(result, Coroutine):
             result.close()
             raise Refused(
@@ -104,8 +108,8 @@ class SyncCheck(_Check):
             )
         elif self._wraps_generator:
             if isinstance(result, GeneratorType | AsyncGeneratorType):
-                raise _generator_error(self._function)
-            if isinstance(result, _CONTEXT_MANAGERS):
+                self._warn_once(f"returned a generator, {_GENERATOR_ADVICE}")
+            elif isinstance(result, _CONTEXT_MANAGERS):
                 self._warn_once(
                     "returned a context manager, which is entered after the lock's release; "
                     "acquire the lock in a block inside the function, around its yield"
@@ -160,7 +164,4 @@ def _is_generator(function: object) -> bool:
 
 
 def _generator_error(function: object) -> Refused:
-    return Refused(
-        f"{function_name(function)} is a generator, so its body would run after the release; "
-        "use a with block inside it, and set max_hold if its caller may never close it"
-    )
+    return Refused(f"{function_name(function)} is a generator, {_GENERATOR_ADVICE}")
