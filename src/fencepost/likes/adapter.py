@@ -129,6 +129,11 @@ def keeps_totals(store: object) -> bool:
     return getattr(store, "_keeps_totals", False) is True  # A mock has every attribute.
 
 
+def has_base_class(store: object) -> bool:
+    """Return whether a store was given the columns of an ORM class that has subclasses."""
+    return getattr(store, "_has_base_class", False) is True
+
+
 def apply_defaults(store: LikeStore, defaults: Mapping[str, Any]) -> None:
     """Give a client's defaults to a store that takes them. Do so before you create its adapter."""
     if apply := getattr(store, "apply_defaults", None):

@@ -178,6 +178,8 @@ class Inspected:
         version: The latest version in the last commit that held the item's entire journal.
         wrong_columns: The name, the right value and the stored value of each column of a store
             with kinds that differs from the rows.
+        is_shared: Whether the count column may include another like cache's likes. It can then
+            differ from the rows without being wrong, and a repair leaves it alone.
     """
 
     refused: str = ""
@@ -186,6 +188,7 @@ class Inspected:
     liked: Collection[Id] = ()
     version: tuple[int, int] = (0, 0)
     wrong_columns: tuple[tuple[str, int, int], ...] = field(default=(), repr=False)
+    is_shared: bool = field(default=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,7 @@ from fencepost.integrations.sqlalchemy._tracker import (
     is_removing,
     trackers_of,
 )
+from fencepost.likes.protocol.audit import BASE_CLASS_ADVICE
 from fencepost.likes.sql.mapping.mapped import attribute_of, mapped_column
 from fencepost.likes.store import Id
 from fencepost.sql.connections import events
@@ -334,17 +335,18 @@ def _check_deletion(tracker: Tracker, statement: Delete, context: Any, cursor: A
         if not (isinstance(value, ClauseElement) or is_incomplete(deleted) or value in deleted):
             return  # These rows only share the table with the likes.
     if is_incomplete(values_of(tracker.tables.like_item.name)):
-        _warn_about_user(tracker.likes.name)
+        _warn_about_user(tracker.likes.name, tracker.tables.ownership.has_base_class)
 
 
 @cache
-def _warn_about_user(name: str) -> None:
+def _warn_about_user(name: str, has_base_class: bool) -> None:
     log.warning(
         "likes %r: a statement deletes likes by their user, and counts, pages and on_flush miss "
-        "that. To delete an account, call forget_user() before that transaction. Call repair() "
+        "that. To delete an account, call forget_user() before that transaction. %sCall repair() "
         "to correct the counts. If they include pruned or imported likes, repair() erases those, so "
         "give the store keep_totals=True instead. After pruning, only call invalidate_all()",
         name,
+        f"{BASE_CLASS_ADVICE}. " if has_base_class else "",
     )
 
 
