@@ -27,6 +27,7 @@ from fencepost.likes.base import engine_of, set_engine
 from fencepost.likes.engine.assembly import LikeEngine
 from fencepost.likes.engine.waits import AsyncWaits, ThreadWaits, Waits
 from fencepost.likes.pending import StateChange
+from fencepost.likes.sql.checks.audit import foreign_counts
 from fencepost.likes.sql.mapping.times import unix_time
 from fencepost.likes.store import (
     Change,
@@ -211,11 +212,13 @@ class _OrmStore:
         repair: bool,
     ) -> Inspected:
         count, rows, likers = self._read([item])[item]
+        is_shared = not self._keeps_totals and self._is_shared(item)
         if self._keeps_totals:
             rows = count or 0
-        elif repair and self.schema.count is not None:
+        elif repair and self.schema.count is not None and not is_shared:
             self.schema.items([item]).update(**{self.schema.count.attname: rows})
-        return Inspected("", count, rows, tuple(user for user in users if user in likers))
+        liked = tuple(user for user in users if user in likers)
+        return Inspected("", count, rows, liked, is_shared=is_shared)
 
     def commit(
         self, place: ShardId, epoch: int, fence: int, batches: Sequence[ItemBatch]
@@ -266,9 +269,16 @@ class _OrmStore:
                 raise
             held.filter(pk=latest.pk).update(**values)
 
+    def _is_shared(self, item: Id) -> bool:
+        schema = self.schema
+        if not (schema.has_other_rows or any(schema.rivals.values())):
+            return False
+        with borrow(schema.using) as connection:
+            return bool(foreign_counts(connection, self._real._tables, [item]))
+
     def _ids(self) -> Any:
         schema = self.schema
-        return schema.objects(schema.item_id.model).values_list(schema.item_id.attname, flat=True)
+        return schema.objects(schema.item_class).values_list(schema.item_id.attname, flat=True)
 
     def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         found = self._read([request.item for request in requests])

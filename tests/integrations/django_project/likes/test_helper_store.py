@@ -13,6 +13,7 @@ from django.test.utils import CaptureQueriesContext
 
 from fencepost import Refused
 from fencepost.integrations.django.likes import cache_of, get_async_likes, get_likes, store_of
+from fencepost.integrations.django.orm.like_settings import LikeSettings
 from fencepost.integrations.django.undocumented import delete_without_signals
 from fencepost.testing.django import Isolation
 from integrations.django_project.forum.models import Post
@@ -121,7 +122,11 @@ def in_a_test_case():
 
 
 @on_every_database
-def test_reads_lists_audits_and_repairs_equal_those_of_the_real_store(site, configure):
+def test_reads_lists_audits_and_repairs_equal_those_of_the_real_store(site, configure, monkeypatch):
+    # The entries take turns with one count field, which a repair would otherwise leave alone.
+    monkeypatch.setattr(
+        LikeSettings, "rivals", property(lambda self: dict.fromkeys(self.totals, ()))
+    )
     configured = {
         f"cache{n}": config | {"OPTIONS": {"shards": 1, **OPTIONS[n % len(OPTIONS)]}}
         for n, config in enumerate(SCHEMAS.values())

@@ -1,0 +1,1 @@
+"""Models that inherit their count fields."""
