@@ -80,6 +80,18 @@ def listener_opens_a_second_session(run):
     run.call("title", run.post, expect="Saved")
 
 
+@scenario("flask", defaults="newest")
+def row_for_a_public_schema(run):
+    run.call("rename_with_row", run.post, "Saved")
+    run.call("public_post", run.post, expect={"title": "Saved"})
+
+
+@scenario("fastapi", defaults="newest")
+def lock_above_a_timer(run):
+    concurrently(lambda _: run.call("append_under_timed_lock", run.post, expect=None), range(3))
+    run.call("title", run.post, expect=f"Post {run.post}!!!")
+
+
 @scenario()
 def ids_as_text(run):
     run.call("title", str(run.post), expect=f"Post {run.post}")

@@ -230,6 +230,19 @@ SINCE_1_3_0 = because(
     {"failure: title gives a wrong answer": None},
 )
 
+SINCE_1_4_0 = [
+    *because(
+        "A row that is written to a function's key is converted to the declared class.",
+        "row_for_a_public_schema *",
+        {"failure: public_post gives a wrong answer": None, "log: highest level": None},
+    ),
+    *because(
+        "AsyncClient locks an async def under a plain decorator.",
+        "lock_above_a_timer *",
+        {"failure: *": None, "rows: posts": ANY},
+    ),
+]
+
 INTENDED = {
     "c73e3b2": SINCE_0_8_0,
     "44a5e70": SINCE_0_10_1,
@@ -239,4 +252,5 @@ INTENDED = {
     "92ef938": SINCE_1_1_0,
     "7180c1e": SINCE_1_2_0,
     "d876200": SINCE_1_3_0,
+    "3164bdb": SINCE_1_4_0,
 }

@@ -1,6 +1,7 @@
 """A FastAPI site on asyncpg. Its lifespan runs the flushers, the relay and the worker."""
 
 import asyncio
+import functools
 import time
 
 import sqlalchemy as sa
@@ -321,6 +322,19 @@ async def change_price_twice(post):
 @action
 async def dead_jobs():
     return (await queue.count()).dead
+
+
+@action
+async def append_under_timed_lock(post):
+    async def append(post):
+        async with AsyncSession(engine) as session:
+            row = await session.get_one(Post, post)
+            await asyncio.sleep(0.02)
+            row.title += "!"
+            await session.commit()
+
+    timed = functools.wraps(append)(lambda post: append(post))
+    await client.lock("post:{post}", wait=30)(timed)(post)
 
 
 @action

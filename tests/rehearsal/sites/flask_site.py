@@ -4,6 +4,7 @@ import contextlib
 import gc
 import multiprocessing
 import time
+from dataclasses import dataclass
 
 import sqlalchemy as sa
 from flask import Flask, request
@@ -223,6 +224,28 @@ def rename_with_history(post, text, commits):
     cache.write_through(cached_title.key(post), text, save)
     if commits:
         session.commit()
+
+
+@dataclass
+class PublicPost:
+    title: str
+
+
+@cache.cached("public:{post}", session=session)
+def cached_public_post(post: int) -> PublicPost:
+    return PublicPost(session.get_one(Post, post).title)
+
+
+@action
+def rename_with_row(post, text):
+    row = session.get_one(Post, post)
+    row.title = text
+    cache.write_through(cached_public_post.key(post), row, lambda _: session.commit())
+
+
+@action
+def public_post(post):
+    return {name: str(value) for name, value in vars(cached_public_post(post)).items()}
 
 
 @action
