@@ -5,18 +5,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, Protocol, TypedDict, TypeVar
 
 import msgspec
 import pydantic
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
+from sqlalchemy.ext.associationproxy import association_proxy
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlmodel import Field, Relationship, SQLModel
 
 from fencepost import AsyncClient, Refused
-from fencepost._core.serialization import partial_rows, row_conversion
+from fencepost._core.serialization import declared_rows, partial_rows, row_conversion
 from fencepost.cache import Codec
 from fencepost.cache.protocol import write
 
@@ -281,7 +282,10 @@ def test_union_takes_the_one_class_that_fits(row):
 
 
 @pytest.mark.parametrize("typed", [False, True])
-def test_related_row_is_loaded_and_narrowed(row, typed):
+def test_related_row_is_narrowed(row, typed):
+    if not sa.inspect(row).expired:
+        assert row.team
+
     @dataclass
     class Member:
         team: TeamBase | None = None
@@ -330,6 +334,9 @@ def test_rows_of_queries_are_converted_only_to_a_class(session):
         assert written(Strict, row) == (Strict(id=1, name="Ann"), False)
         assert written(Record, row, typed=True) == (Record(1, "Ann"), False)
     assert written(tuple, rows[0]) == (rows[0], True)
+    unlabelled = session.execute(sa.select(sa.func.count(), sa.literal("Ann"))).one()
+    assert written(AsTuple, unlabelled)[0] == (1, "Ann")
+    assert written(Record | Literal["gone"], rows[0]) == (Record(1, "Ann"), False)
     counted = session.execute(sa.select(PlainUser, sa.literal(3))).one()
     assert written(tuple[Public, int], counted) == ((ANN, 3), False)
 
@@ -338,12 +345,16 @@ def test_loaded_row_keeps_its_own_serializer():
     class Masked(Model, table=True):
         id: int = Field(primary_key=True)
         name: str
+        team_id: int = Field(foreign_key="team.id")
+        team: Team = Relationship()
 
         @pydantic.field_serializer("name")
         def mask(self, name):
             return name[0]
 
-    assert written(Public, Masked(id=1, name="Ann"))[0] == Public(id=1, name="A")
+    row = Masked(id=1, name="Ann", team_id=1, team=Team(id=1, title="Red", token=""))
+    for cls in (Public, WithTeam):
+        assert written(cls, row)[0] == cls(id=1, name="A")
 
 
 class Picky(Public):
@@ -378,10 +389,53 @@ def test_expired_row_without_a_session_is_refused(session, annotation, typed):
         written(annotation, row, typed)
 
 
-def test_dump_is_kept_if_only_a_relationship_cannot_load(session):
+def test_loaded_sqlmodel_row_sends_no_query_and_names_an_omitted_relationship(session, caplog):
     row = session.get(User, 1)
-    session.close()
-    assert written(WithTeam, row) == (WithTeam(id=1, name="Ann"), False)
+    codec = Codec(WithTeam)
+    assert codec.as_read(row) == codec.as_read(row) == WithTeam(id=1, name="Ann")
+    assert "team" not in vars(row)
+    assert caplog.text.count("a User row is converted without its relationships (team)") == 1
+
+
+def test_dump_gains_no_relationship_that_would_stay_whole(session):
+    class Open(Public):
+        team: Any = None
+
+    row = session.get(User, 1, options=[orm.joinedload(User.team)])
+    assert written(Open, row) == (Open(id=1, name="Ann"), False)
+
+
+class Friend(Base):
+    __tablename__ = "friend"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    secret: orm.Mapped[str] = orm.mapped_column(default=SECRET)
+    owner_id: orm.Mapped[int | None] = orm.mapped_column(sa.ForeignKey("friend.id"))
+    friends: orm.Mapped[list["Friend"]] = orm.relationship()
+    friend_ids = association_proxy("friends", "id")
+
+
+class Circle(pydantic.BaseModel):
+    id: int
+    friends: list["Circle"] = []
+
+
+def test_tree_is_converted_and_a_cycle_is_refused_at_once():
+    row = Friend(id=1, friends=[Friend(id=2), Friend(id=3)])
+    assert written(Circle, row)[0] == Circle(id=1, friends=[Circle(id=2), Circle(id=3)])
+    row.friends[0].friends.append(row)
+    with pytest.raises(Refused, match="its relationships form a cycle"):
+        written(Circle, row)
+
+
+@dataclass
+class Ids:
+    friend_ids: list[int]
+
+
+def test_association_proxy_does_not_bring_its_row():
+    row = Friend(id=1, secret=SECRET, friends=[Friend(id=2)])
+    assert written(Ids, row) == written(Ids, row, format="pickle", secret="s" * 16)
+    assert written(Ids, row) == (Ids([2]), False)
 
 
 @pytest.mark.parametrize("model", [User, PlainUser])
@@ -415,12 +469,12 @@ async def test_async_session_is_left_alone_and_the_advice_works(
     await engine.dispose()
 
 
-def test_conversion_does_not_flush_or_change_the_session(session):
-    row = session.get(User, 1)
-    session.add(Team(id=1, title="a duplicate", token=""))
-    assert written(WithTeam, row)[0].team.title == "Red"
-    assert (len(session.new), session.autoflush) == (1, True)
-    assert not session.dispatch.do_orm_execute
+def test_conversion_leaves_the_session_as_it_was(session):
+    for model in (PlainUser, User):
+        row = session.get(model, 1, options=[orm.joinedload(model.team)])
+        assert written(WithTeam, row)[0].team.title == "Red"
+        assert session.autoflush
+        assert not session.dispatch.do_orm_execute
 
 
 @pytest.mark.parametrize("value", ["row", "dict"])
@@ -441,7 +495,7 @@ def test_write_through_logs_a_validators_error_and_removes_the_entry(
 def test_failed_query_is_raised_only_while_the_save_is_uncommitted(client, session):
     cache = client.cache("users", type=WithTeam, intent=600)
     session.execute(sa.text("DROP TABLE team"))
-    row = session.get(User, 1)
+    row = session.get(PlainUser, 1)
 
     def save(end):
         row.name += "a"
@@ -453,7 +507,7 @@ def test_failed_query_is_raised_only_while_the_save_is_uncommitted(client, sessi
 
 
 def test_value_without_rows_is_not_searched(monkeypatch):
-    monkeypatch.setattr(row_conversion, "parts_of", None)
+    monkeypatch.setattr(declared_rows, "parts_of", None)
     prices = [{"id": 1, "name": "Ann", "price": Decimal(1)}]
     for typed in (False, True):
         assert written(list[Public], prices, typed)[0] == [ANN]

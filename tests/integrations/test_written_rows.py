@@ -460,9 +460,8 @@ def test_sqlmodel_row_is_not_cached_as_an_empty_dict(client, sqlite_url, kind):
         assert not cache.write_through(1, hero, lambda _: session.commit()).published
         assert cache.write_through(1, hero, session.refresh).published
         session.expire(hero, ["name"])
-        for expected in (Numbered(id=1), Named(id=1, name="Ann")):
-            converted = client.cache(type(expected).__name__, type=type(expected), intent=600)
-            assert converted.write_through(1, hero, lambda _: None).published
-            assert converted.peek(1).value == expected
+        for model, published in ((Numbered, True), (Named, False)):
+            converted = client.cache(model.__name__, type=model, intent=600)
+            assert converted.write_through(1, hero, lambda _: None).published == published
     assert cache.peek(1).value == {"id": 1, "name": "Ann"}
     engine.dispose()

@@ -78,6 +78,11 @@ def allowed_types(annotation: Any) -> list[AllowedType]:
     return [AllowedType(cls, args)]
 
 
+def allows_anything(allowed: list[AllowedType]) -> bool:
+    """Return whether a value needs no check against these types."""
+    return any(each.cls is object for each in allowed)
+
+
 def record_fields(cls: Any) -> list[str]:
     """Return the fields of a dataclass, model, named tuple or ``TypedDict``, and else nothing."""
     if hasattr(cls, "__required_keys__"):

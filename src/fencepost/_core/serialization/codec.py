@@ -25,6 +25,7 @@ import msgspec
 
 from fencepost._core import validate
 from fencepost._core.serialization.dates import replaced_class
+from fencepost._core.serialization.declared_rows import NO_DUMP, DeclaredRows
 from fencepost._core.serialization.exact import ExactFormat, UnstorableAttribute
 from fencepost._core.serialization.hints import (
     declared_types,
@@ -35,7 +36,7 @@ from fencepost._core.serialization.hints import (
 )
 from fencepost._core.serialization.instances import SCALAR_BASES, copy_all
 from fencepost._core.serialization.orm_rows import mapper_of, result_row_tag
-from fencepost._core.serialization.row_conversion import NO_DUMP, RowConverter, UnconvertibleRow
+from fencepost._core.serialization.row_conversion import UnconvertibleRow
 from fencepost._core.serialization.values import (
     PLAIN_TYPES,
     LossLog,
@@ -164,9 +165,9 @@ class Codec(Generic[T]):
         return ExactFormat(self._type, self._convert, self._losses, learn=self._from_annotation)
 
     @functools.cached_property
-    def _rows(self) -> RowConverter:
+    def _rows(self) -> DeclaredRows:
         # An annotation allows any subclass, but an explicit type drops a subclass's fields.
-        return RowConverter(self._type, self._losses.subject, narrows=not self._from_annotation)
+        return DeclaredRows(self._type, self._losses.subject, narrows=not self._from_annotation)
 
     @functools.cached_property
     def fingerprint(self) -> bytes:
@@ -307,7 +308,11 @@ class Codec(Generic[T]):
         size, kinds = measure(value, keeps_references=bool(self._keys))
         self._check_size(size)
         if self._keys:
-            return self._pickle(self._convert_rows(value, kinds) if self._is_for_writes else value)
+            pickled = self._pickle(value)
+            # Searching the bytes is much faster than visiting the value's parts.
+            has_rows = self._is_for_writes and may_have_rows(kinds) and b"sqlalchemy" in pickled[1]
+            fitted = self._rows.convert(value) if has_rows else value
+            return pickled if fitted is value else self._pickle(fitted)
         if self._exact_first and (exact := self._try_exactly(value)):
             return exact
         converts = not (self._from_annotation or converted)

@@ -1,8 +1,4 @@
-"""Keep a database row out of a cache whose declared type has only some of its columns.
-
-There is one rule: a row that the declared type does not allow is converted from its attributes, or
-refused. A row is an instance of a class that SQLAlchemy maps, or a row of a query's result.
-"""
+"""Replace the database rows in a value with declared classes that are built from their attributes."""
 
 from __future__ import annotations
 
@@ -11,20 +7,20 @@ import functools
 import inspect
 import types
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Any, Final
 
 import msgspec
 
 from fencepost._core.serialization import orm_rows
-from fencepost._core.serialization.allowed_types import AllowedType, allowed_types, record_fields
-from fencepost._core.serialization.hints import declared_types, lazy_signature
-from fencepost._core.serialization.partial_rows import missing_columns, warn_of_missing_columns
+from fencepost._core.serialization.allowed_types import AllowedType, allows_anything, record_fields
+from fencepost._core.serialization.hints import lazy_signature
+from fencepost._core.serialization.partial_rows import missing_columns
 from fencepost._core.serialization.row_loads import LoadGuard
-from fencepost._core.serialization.values import parts_of, states_of
 from fencepost.errors import Refused
 
-NO_DUMP: Final = object()
+_ABSENT: Final = object()
+_QUERIES: Final = ("dynamic", "write_only")
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
@@ -32,65 +28,20 @@ class UnconvertibleRow(Refused):
     """A row is not allowed by the declared type, and cannot be converted to it."""
 
 
-class RowConverter:
-    """Applies the rule to the values of one declared type.
+def convert_rows(value: Any, allowed: list[AllowedType], *, narrows: bool, loads: bool) -> Any:
+    """Return a copy that has only allowed rows, or the value itself if it has no others.
 
     Args:
-        annotation: The declared type.
-        subject: Names the values in an error, as in ``"the result of price"``.
+        value: Any value. It is not changed.
+        allowed: Its declared types.
         narrows: Whether the row of a subclass is converted too, unless the declared class is mapped.
+        loads: Whether a sync session may load the attributes that a row lacks.
+
+    Raises:
+        UnconvertibleRow: A row fits no declared class, or more than one.
     """
-
-    def __init__(self, annotation: Any, subject: str, *, narrows: bool) -> None:
-        self._allowed = allowed_types(annotation)
-        self._subject = subject
-        self._narrows = narrows
-        classes = {cls for _, cls in declared_types(annotation) if not orm_rows.mapper_of(cls)}
-        self._fields = {name for cls in classes for name in record_fields(cls)}
-
-    def convert(self, value: Any, dumped: Any = NO_DUMP) -> Any:
-        """Return a copy that has only allowed rows, or the value itself if it has no others.
-
-        Args:
-            value: Any value. It is not changed.
-            dumped: The conversion of the value's dump, if that has succeeded. It obeys the rows' own
-                serializers, so it is returned unless it lacks a declared attribute.
-
-        Raises:
-            UnconvertibleRow: A row could be stored only whole or empty.
-        """
-        unchanged = value if dumped is NO_DUMP else dumped
-        parts = () if _allows_anything(self._allowed) else parts_of(value)
-        if not any(map(orm_rows.is_row_class, set(map(type, parts)))):
-            return unchanged
-        # Rows of one class that have loaded the same attributes need only one check.
-        states = {(state.class_, *state.dict): state for state in states_of(parts)}.values()
-        has_dump = dumped is not NO_DUMP and not any(map(self._dumps_nothing, states))
-        if has_dump and not any(map(self._dumps_too_little, states)):
-            return dumped
-        try:
-            with LoadGuard() as guard:
-                converted = _Walk(guard, narrows=self._narrows).convert(value, self._allowed)
-        except UnconvertibleRow as error:
-            if not has_dump:
-                # A validator's error would quote the row's columns.
-                raise UnconvertibleRow(f"{self._subject} cannot be stored: {error}") from None
-            for state in states:
-                warn_of_missing_columns(state)
-            return dumped
-        return unchanged if converted is value else converted
-
-    def _dumps_nothing(self, state: Any) -> bool:
-        """Return whether SQLModel's dump lacks every column that the declared type could take."""
-        if not hasattr(state.class_, "model_dump") or not missing_columns(state):
-            return False
-        columns = state.mapper.column_attrs.keys()
-        return bool(state.dict.keys().isdisjoint(self._fields.intersection(columns) or columns))
-
-    def _dumps_too_little(self, state: Any) -> bool:
-        """Return whether a row has a declared attribute that its dump lacks, like a relationship."""
-        omitted = self._fields - (state.dict.keys() & record_fields(state.class_))
-        return any(_has_attribute(state.class_, name) for name in omitted)
+    with LoadGuard(loads=loads) as guard:
+        return _Walk(guard, narrows=narrows).convert(value, allowed)
 
 
 class _Walk:
@@ -102,13 +53,13 @@ class _Walk:
         self._ancestors: set[int] = set()
 
     def convert(self, value: Any, allowed: list[AllowedType]) -> Any:
-        if _allows_anything(allowed):
+        if allows_anything(allowed):
             return value
         kind: Any = type(value)
         if orm_rows.mapper_of(kind):
             is_allowed = any(self._allows(each, value) for each in allowed)
             return value if is_allowed else self._convert_row(value, allowed)
-        if orm_rows.is_row_class(kind) and _needs_record(allowed):
+        if orm_rows.is_row_class(kind) and not any(_holds_result(each, value) for each in allowed):
             return self._convert_row(value, allowed)
         if id(value) in self._ancestors or not (parts := _parts(value)):
             return value
@@ -130,6 +81,7 @@ class _Walk:
         errors = []
         for target in filter(_is_record, allowed):
             try:
+                _reject_cycles(row, target)
                 records.append(self._build(target, row))
             except Exception as error:  # An application's validator or property may raise anything.
                 errors.append(error)
@@ -139,28 +91,22 @@ class _Walk:
 
     def _build(self, target: AllowedType, row: Any) -> Any:
         source = orm_rows.with_attributes(row)
-        names = [name for name in target.fields if _has_attribute(source, name)]
+        names = [name for name in target.fields if has_attribute(source, name)]
         related = _Walk(self._guard, narrows=True)  # Nobody has asked to store those rows whole.
         if hasattr(target.cls, "model_validate"):
             if isinstance(row, target.cls):  # pydantic would return the row itself.
                 source = {name: getattr(row, name) for name in names}
             model = _validator(target.cls)(source)
             if not model.model_fields_set:
-                raise _MissingFields(target.fields)
+                raise _Misfit("it has none of the fields")
             return related.convert(model, [target])
         parameters = _parameters(target.cls)
         names = [name for name in names if name in parameters]
         missing = [name for name, required in parameters.items() if required and name not in names]
         if missing or not names:
-            raise _MissingFields(missing or parameters)
-        fields = {
-            name: related.convert(getattr(source, name), target.fields[name]) for name in names
-        }
+            raise _Misfit(f"it has no {', '.join(missing or parameters)}")
+        fields = {name: related.convert(_read(source, name), target.fields[name]) for name in names}
         return target.cls(**fields)
-
-
-def _allows_anything(allowed: list[AllowedType]) -> bool:
-    return any(each.cls is object for each in allowed)
 
 
 def _is_record(allowed: AllowedType) -> bool:
@@ -168,9 +114,37 @@ def _is_record(allowed: AllowedType) -> bool:
     return not orm_rows.mapper_of(allowed.cls) and bool(allowed.fields)
 
 
-def _needs_record(allowed: list[AllowedType]) -> bool:
-    """Return whether a query's result row is not allowed, as it is in place of a tuple or a dict."""
-    return all(_is_record(each) or each.cls is types.NoneType for each in allowed)
+def _holds_result(allowed: AllowedType, row: Any) -> bool:
+    """Return whether a query's result row can stand for a type, as it can for a tuple or a dict."""
+    if allowed.fields:
+        return issubclass(allowed.cls, tuple) and len(allowed.fields) == len(row)
+    return issubclass(allowed.cls, Iterable) and not issubclass(allowed.cls, str | bytes)
+
+
+def _reject_cycles(row: Any, target: AllowedType, ancestors: frozenset[Any] = frozenset()) -> None:
+    """Fail at the first cycle of declared relationships. pydantic would try every path first."""
+    if (mapper := orm_rows.mapper_of(type(row))) is None:
+        return
+    if (step := (id(row), target.cls)) in ancestors:
+        raise _Misfit("its relationships form a cycle")
+    for name in target.fields.keys() & mapper.relationships.keys():
+        allowed = target.fields[name]
+        items = [member for each in allowed for member in each.part(0)]
+        for inner in filter(_is_record, allowed + items):
+            related = _read(row, name)
+            rows = _parts(related).values() if mapper.relationships[name].uselist else [related]
+            for each in rows:
+                _reject_cycles(each, inner, ancestors | {step})
+
+
+def _read(source: Any, name: str) -> Any:
+    """Return an attribute. SQLAlchemy's collections become plain, as they refer to their owner."""
+    value = getattr(source, name)
+    if not (type(value).__module__.startswith("sqlalchemy.") and isinstance(value, Iterable)):
+        return value
+    if isinstance(value, Mapping):
+        return dict(value)
+    return set(value) if isinstance(value, Set) else list(value)
 
 
 def _allowed_at(key: Any, owner: Any, allowed: list[AllowedType]) -> list[AllowedType]:
@@ -205,11 +179,8 @@ def _replace(value: Any, parts: dict[Any, Any], changed: dict[Any, Any]) -> Any:
     return record
 
 
-class _MissingFields(Exception):
-    """A row has no attribute for some required fields, or for any field."""
-
-    def __init__(self, names: Iterable[str]) -> None:
-        super().__init__(f"it has no {', '.join(names)}")
+class _Misfit(Exception):
+    """A reason why a row does not fit a class. It quotes no column's value."""
 
 
 def _refusal(
@@ -235,7 +206,8 @@ def _to_refresh(row: Any, allowed: list[AllowedType]) -> set[str]:
     if (state := getattr(row, orm_rows.STATE, None)) is None:
         return set()
     if wanted := {name for each in filter(_is_record, allowed) for name in each.fields}:
-        return wanted.intersection(state.unloaded)
+        queries = {link.key for link in state.mapper.relationships if link.lazy in _QUERIES}
+        return wanted.intersection(state.unloaded) - queries
     return missing_columns(state) if hasattr(row, "model_dump") else set()
 
 
@@ -245,7 +217,7 @@ def _reason(error: Exception) -> str:
         first = error.errors()[0]
         problem = "cannot be read" if first["type"] == "get_attribute_error" else first["type"]
         return f"{'.'.join(map(str, first['loc'])) or 'the model'}: {problem}"
-    return str(error) if isinstance(error, _MissingFields) else type(error).__name__
+    return str(error) if isinstance(error, _Misfit) else type(error).__name__
 
 
 @functools.lru_cache(maxsize=1024)
@@ -269,6 +241,6 @@ def _validator(model: Any) -> Callable[[Any], Any]:
     return functools.partial(validate, **options)
 
 
-def _has_attribute(owner: Any, name: str) -> bool:
+def has_attribute(owner: Any, name: str) -> bool:
     """Test for an attribute without loading it."""
-    return inspect.getattr_static(owner, name, NO_DUMP) is not NO_DUMP
+    return inspect.getattr_static(owner, name, _ABSENT) is not _ABSENT

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from collections.abc import Callable
 from typing import Any, NoReturn, Self
 
 from fencepost._core.serialization.orm_rows import STATE
 
 
 class LoadGuard:
-    """A block in which the sessions of some rows do not flush, and an ``AsyncSession`` loads nothing.
+    """A block in which a row's session loads only if it is sync and ``loads`` is true.
 
-    A failed query can abort the application's transaction. The block therefore raises its error at
-    the end, even if a validator has caught it.
+    A failed query of a sync session can abort the application's transaction. The block therefore
+    raises its error at the end, even if a validator has caught it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, loads: bool) -> None:
+        self._loads = loads
         self._undo = contextlib.ExitStack()
         self._sessions: set[Any] = set()
         self._failure: Exception | None = None
@@ -37,8 +39,10 @@ class LoadGuard:
         from sqlalchemy import event
 
         self._sessions.add(session)
-        listener = self._load if state.async_session is None else _refuse_load
-        self._undo.enter_context(session.no_autoflush)
+        listener: Callable[[Any], Any] = self._load
+        if state.async_session is not None or not self._loads:
+            listener = _refuse_load
+            self._undo.enter_context(session.no_autoflush)
         event.listen(session, "do_orm_execute", listener, insert=True)
         self._undo.callback(event.remove, session, "do_orm_execute", listener)
 
@@ -52,10 +56,10 @@ class LoadGuard:
 
 
 def _refuse_load(_: object) -> NoReturn:
-    """Fail at once. SQLAlchemy would first take a connection, and might then discard it."""
+    """Fail at once. An ``AsyncSession`` would first take a connection, and might discard it."""
     from sqlalchemy.exc import InvalidRequestError
 
-    raise InvalidRequestError("an AsyncSession cannot load an attribute when it is read")
+    raise InvalidRequestError("the row has not loaded this attribute")
 
 
 def is_database_error(error: BaseException) -> bool:

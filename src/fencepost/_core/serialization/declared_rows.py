@@ -1,0 +1,122 @@
+"""Keep a database row out of a cache whose declared type has only some of its columns.
+
+There is one rule: a row that the declared type does not allow is converted, or refused. A row is an
+instance of a class that SQLAlchemy maps, or a row of a query's result.
+
+Some rows have a dump, such as those of SQLModel. A dump needs no query and obeys the row's own
+serializers, so it is used if it fits. Otherwise ``row_conversion`` reads the row's attributes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Final
+
+from fencepost._core.load_warnings import warn_after_load
+from fencepost._core.serialization import orm_rows
+from fencepost._core.serialization.allowed_types import (
+    allowed_types,
+    allows_anything,
+    record_fields,
+)
+from fencepost._core.serialization.hints import declared_types
+from fencepost._core.serialization.partial_rows import missing_columns, warn_of_missing_columns
+from fencepost._core.serialization.row_conversion import (
+    UnconvertibleRow,
+    convert_rows,
+    has_attribute,
+)
+from fencepost._core.serialization.values import parts_of, rows_in, states_of
+
+NO_DUMP: Final = object()
+
+
+class DeclaredRows:
+    """Applies the rule to the values of one declared type.
+
+    Args:
+        annotation: The declared type.
+        subject: Names the values in a message, as in ``"the result of price"``.
+        narrows: Whether the row of a subclass is converted too, unless the declared class is mapped.
+    """
+
+    def __init__(self, annotation: Any, subject: str, *, narrows: bool) -> None:
+        self._allowed = allowed_types(annotation)
+        self._subject = subject
+        self._narrows = narrows
+        classes = {cls for _, cls in declared_types(annotation) if not orm_rows.mapper_of(cls)}
+        self._records = [{*record_fields(cls)} for cls in classes]
+        self._fields: set[str] = set().union(*self._records)
+        self._reported: set[type] = set()
+
+    def convert(self, value: Any, dumped: Any = NO_DUMP) -> Any:
+        """Return a copy that has only allowed rows, or the value itself if it has no others.
+
+        Args:
+            value: Any value. It is not changed.
+            dumped: The conversion of the value's dump, if that has succeeded. It is returned
+                instead of the value itself.
+
+        Raises:
+            UnconvertibleRow: A row could be stored only whole or empty.
+        """
+        unchanged = value if dumped is NO_DUMP else dumped
+        parts = () if allows_anything(self._allowed) else parts_of(value)
+        if not any(map(orm_rows.is_row_class, set(map(type, parts)))):
+            return unchanged
+        if dumped is not NO_DUMP:
+            models = [state for state in states_of(parts) if hasattr(state.class_, "model_dump")]
+            # Rows of one class that have loaded the same attributes need only one check.
+            distinct = [*{(state.class_, *state.dict): state for state in models}.values()]
+            if not any(map(self._dumps_nothing, distinct)):
+                return self._complete(value, dumped, models, distinct)
+        try:
+            converted = convert_rows(value, self._allowed, narrows=self._narrows, loads=True)
+        except UnconvertibleRow as error:
+            # A validator's error would quote the row's columns.
+            raise UnconvertibleRow(f"{self._subject} cannot be stored: {error}") from None
+        return unchanged if converted is value else converted
+
+    def _dumps_nothing(self, state: Any) -> bool:
+        """Return whether a row has lost every column that the declared type could take."""
+        columns = state.mapper.column_attrs.keys()
+        wanted = self._fields.intersection(columns) or columns
+        return bool(missing_columns(state) and state.dict.keys().isdisjoint(wanted))
+
+    def _complete(self, value: Any, dumped: Any, models: list[Any], distinct: list[Any]) -> Any:
+        """Add the loaded relationships that a dump omits, or else log which fields get defaults."""
+        for state in distinct:
+            if missing_columns(state) & self._fields:
+                warn_of_missing_columns(state)
+        links = {state: names for state in distinct if (names := self._declared_links(state))}
+        are_loaded = all(names <= state.dict.keys() for state, names in links.items())
+        if links and are_loaded and all(map(self._dumps_its_attributes, models)):
+            with contextlib.suppress(UnconvertibleRow):
+                converted = convert_rows(value, self._allowed, narrows=True, loads=False)
+                if not rows_in(converted):
+                    return converted
+        for state, names in links.items():
+            if state.class_ not in self._reported:
+                self._reported.add(state.class_)
+                warn_after_load(
+                    "in %s, a %s row is converted without its relationships (%s), so those fields "
+                    "get their defaults; if readers need them, convert the row yourself",
+                    *(self._subject, state.class_.__name__, ", ".join(sorted(names))),
+                )
+        return dumped
+
+    def _declared_links(self, state: Any) -> set[str]:
+        """Return the relationships of a row that are fields of a class to which it may be converted."""
+        names = self._fields.intersection(state.mapper.relationships.keys())
+        fitting = [
+            fields
+            for fields in self._records
+            if fields & names and all(has_attribute(state.class_, name) for name in fields)
+        ]
+        return names.intersection(set().union(*fitting))
+
+    def _dumps_its_attributes(self, state: Any) -> bool:
+        """Return false if a row's dump hides or changes a declared column, as a mask does."""
+        names = self._fields.intersection(record_fields(state.class_), state.dict)
+        dump = state.obj().model_dump(include=names, round_trip=True, by_alias=False)
+        return bool(dump == {name: state.dict[name] for name in names})
