@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import io
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +19,11 @@ from fencepost.lock import wrappers
 from support.adapters.lock import LockAdapter
 
 OpenAdapter = Callable[..., LockAdapter]
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings() -> None:
+    wrappers._warn_once.cache_clear()
 
 
 def without_wraps(function: Any) -> Any:
@@ -133,16 +139,17 @@ async def test_sync_lock_allows_a_wrapper_that_finishes_or_starts_the_work(
     for run in (async_to_sync(send), functools.wraps(send)(lambda n: asyncio.run(send(n)))):
         assert await threads.call(threads.lock()(run), 2) == 2
     start = functools.wraps(send)(lambda: asyncio.create_task(send()))
-    assert await threads.lock()(start)() == 1
     assert not caplog.records
+    assert await threads.lock()(start)() == 1
+    assert "runs after the lock's release" in caplog.text
 
 
 async def test_sync_lock_returns_a_functions_own_coroutine_and_warns_once(
     threads: LockAdapter, caplog: pytest.LogCaptureFixture
 ) -> None:
     captured = send
-    reserve = threads.lock()(lambda number: captured(number))
-    assert [await reserve(7), await reserve(8)] == [7, 8]
+    for number in (7, 8):  # Each request decorates its own closure.
+        assert await threads.lock()(lambda number: captured(number))(number) == number
     assert caplog.text.count("runs after the lock's release") == 1
 
 
@@ -162,6 +169,7 @@ async def test_wrapped_generator_is_reported_unless_the_wrapper_reads_it(
     with pytest.raises(Refused, match="is a generator"):
         rival.lock()(contextlib.asynccontextmanager(later))
     assert threads.lock()(functools.wraps(rows)(lambda: list(rows())))() == [1]
+    assert threads.lock()(functools.wraps(rows)(lambda: io.BytesIO(bytes(rows()))))().read()
     assert not caplog.records
     with threads.lock()(contextlib.contextmanager(rows))():
         assert await rival.lock().locked_by() is None

@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, Self, TypeVar, overload
 
+from fencepost._core.layers import layers_of
 from fencepost._core.port import run_sync
 from fencepost._core.serialization.call_keys import CallSignature
 from fencepost._core.serialization.codec import Codec
@@ -322,7 +323,7 @@ class _Call:
 
     async def load_async(self) -> Any:
         args, kwargs = self._begin_load()
-        result = await self._cached.function(*args, **kwargs)
+        result = await _awaited(self._cached.function(*args, **kwargs))
         self._check_key()
         return result
 
@@ -382,6 +383,11 @@ def _value_of(result: Any) -> Any:
     return result.value if isinstance(result, Loaded) else result
 
 
+async def _awaited(result: Any) -> Any:
+    """Await the result of an async function. A plain decorator above it may have returned early."""
+    return await result if inspect.isawaitable(result) else result
+
+
 def _check_kind(function: Any, *, asynchronous: bool) -> None:
     if isinstance(function, classmethod | property):
         raise Refused(f"put @cached() below @{type(function).__name__}")
@@ -389,9 +395,8 @@ def _check_kind(function: Any, *, asynchronous: bool) -> None:
         raise Refused(f"cannot cache a {type(function).__name__}; write @cached() with parentheses")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise Refused(f"{function!r} is a generator, which cannot be cached; let it return a list")
-    forms = [function, type(function).__call__]
-    if asynchronous:  # A plain decorator, such as a timer, passes the coroutine on.
-        forms.append(inspect.unwrap(function))
+    # A plain decorator may pass a coroutine on, as a timer does, or run it to its end.
+    forms = layers_of(function) if asynchronous else [function, type(function).__call__]
     if any(map(inspect.iscoroutinefunction, forms)) != asynchronous:
         client = "sync" if asynchronous else "async"
         raise Refused(f"{function!r} is {client}; use the {client} client's cache for it")
@@ -443,7 +448,7 @@ def decorate_async(cache: _Cache, options: FunctionOptions) -> AsyncDecorator:
             call = _Call(cached, args, kwargs)
             if not cached.keys.may_use(call.key):
                 try:
-                    return _value_of(await function(*args, **kwargs))
+                    return _value_of(await _awaited(function(*args, **kwargs)))
                 except Missing:
                     return None
             try:

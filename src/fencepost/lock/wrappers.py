@@ -8,28 +8,20 @@ end, as ``async_to_sync`` does. So only the result of a call shows whether the b
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
-from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, MethodType
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
+from fencepost._core.layers import layers_of
 from fencepost._core.serialization.call_keys import function_name
 from fencepost.errors import Refused
 from fencepost.observe import log
 
-_MAX_LAYERS: Final = 200
-"""This ends the search if wrappers refer to each other, or if a proxy invents attributes."""
-_ANY_ARGUMENTS: Final = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
-_FUNCTION_TYPES: Final = (FunctionType, MethodType, functools.partial)
 _GENERATOR_ADVICE: Final = (
     "so its body would run after the release; "
     "use a with block inside it, and set max_hold if its caller may never close it"
-)
-_CONTEXT_MANAGERS: Final = (
-    contextlib.AbstractContextManager,
-    contextlib.AbstractAsyncContextManager,
 )
 
 
@@ -40,12 +32,9 @@ class _Check:
         if _is_generator(function):
             raise _generator_error(function)
         self._function = function
-        self._warned = False
 
     def _warn_once(self, problem: str) -> None:
-        if not self._warned:
-            self._warned = True
-            log.warning("%s %s", function_name(self._function), problem)
+        _warn_once(function_name(self._function), problem)
 
 
 class AsyncCheck(_Check):
@@ -57,7 +46,7 @@ class AsyncCheck(_Check):
 
     def __init__(self, function: Callable[..., Any]) -> None:
         super().__init__(function)
-        layers = _layers(function, undeclared=False)
+        layers = layers_of(function)
         if any(map(inspect.iscoroutinefunction, layers)):
             return
         if any(map(_is_generator, layers)):
@@ -88,7 +77,7 @@ class SyncCheck(_Check):
         super().__init__(function)
         if inspect.iscoroutinefunction(function):
             raise Refused(f"{function!r} is a coroutine function; use AsyncClient to decorate it")
-        layers = _layers(function, undeclared=True)
+        layers = layers_of(function, undeclared=True)
         self._wraps_async = any(map(inspect.iscoroutinefunction, layers))
         self._wraps_generator = any(map(_is_generator, layers))
 
@@ -109,54 +98,22 @@ class SyncCheck(_Check):
         elif self._wraps_generator:
             if isinstance(result, GeneratorType | AsyncGeneratorType):
                 self._warn_once(f"returned a generator, {_GENERATOR_ADVICE}")
-            elif isinstance(result, _CONTEXT_MANAGERS):
+            elif type(result).__module__ == "contextlib":
                 self._warn_once(
                     "returned a context manager, which is entered after the lock's release; "
                     "acquire the lock in a block inside the function, around its yield"
                 )
 
-    def _may_run_later(self, result: object) -> bool:
-        """Return whether the result is work that only an ``await`` starts, unlike a task."""
+    def _may_run_later(self, result: Any) -> bool:
+        """Return whether the result is a coroutine, or the unfinished task of a wrapped one."""
         if self._wraps_async:
-            return inspect.isawaitable(result) and not asyncio.isfuture(result)
+            return not result.done() if asyncio.isfuture(result) else inspect.isawaitable(result)
         return type(result) is CoroutineType
 
 
-def _layers(function: Callable[..., Any], *, undeclared: bool) -> list[Any]:
-    """Return a callable and all that it wraps.
-
-    With ``undeclared``, this includes what a decorator without ``functools.wraps`` may wrap.
-    """
-    layers: list[Any] = [function]
-    for layer in layers:
-        call = type(layer).__call__
-        inner = [getattr(layer, "__wrapped__", None)]
-        if isinstance(layer, functools.partial):
-            inner.append(layer.func)
-        elif inspect.ismethod(layer):
-            inner.append(layer.__func__)
-        elif inspect.isfunction(call):
-            inner.append(call)
-        if undeclared and inner[0] is None:
-            inner += _held_by_wrapper(layer)
-        if len(layers) < _MAX_LAYERS:
-            layers += filter(callable, inner)
-    return layers
-
-
-def _held_by_wrapper(layer: Any) -> list[Any]:
-    """Return the variables or attributes of a callable that takes ``*args`` and ``**kwargs``."""
-    function = layer if inspect.isfunction(layer) else type(layer).__call__
-    if not inspect.isfunction(function):
-        return []
-    if function.__code__.co_flags & _ANY_ARGUMENTS != _ANY_ARGUMENTS:
-        return []
-    held = list(getattr(layer, "__dict__", {}).values())
-    for cell in function.__closure__ or ():
-        with contextlib.suppress(ValueError):  # The variable is not set yet.
-            held.append(cell.cell_contents)
-    # Other objects may be lazy proxies, which load their target when they are inspected.
-    return [value for value in held if type(value) in _FUNCTION_TYPES]
+@functools.lru_cache(maxsize=1024)  # Each request may decorate its own closure.
+def _warn_once(function: str, problem: str) -> None:
+    log.warning("%s %s", function, problem)
 
 
 def _is_generator(function: object) -> bool:

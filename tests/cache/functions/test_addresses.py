@@ -34,7 +34,7 @@ def test_each_address_has_its_own_entry(cache):
     values = [
         *(HOST, str(HOST), int(HOST), ipaddress.ip_network(HOST), ipaddress.ip_interface(HOST)),
         *map(ipaddress.ip_address, ("10.0.0.2", "fe80::1", "fe80::1%eth0")),
-        *(LINK, str(LINK), pydantic.AnyUrl(LINK), Link(url=LINK), Link(url=f"{LINK}b")),
+        *(LINK, str(LINK), Link(url=LINK), Link(url=f"{LINK}b")),
         *(pydantic.PostgresDsn(f"postgres://a:1,u:{word}@b:2/db") for word in "xy"),
         *(MaskedUrl(f"redis://{host}") for host in "ab"),
         *(pydantic.NameEmail(name, "a@example.org") for name in "AB"),
@@ -46,7 +46,7 @@ def test_each_address_has_its_own_entry(cache):
 
 def test_stored_form_of_addresses():
     assert encode_argument(HOST) == "!ipaddress.IPv4Address.10.0.0.1"
-    assert encode_argument(LINK) == "!pydantic.networks.HttpUrl.b5b10dd0429e69ac7cfaf0a20b6901c1"
+    assert encode_argument(LINK) == "!url.b5b10dd0429e69ac7cfaf0a20b6901c1"
 
 
 @pytest.mark.parametrize(
@@ -66,6 +66,7 @@ def test_secret_is_refused_with_the_condition_before_the_advice():
     ("annotation", "called", "given"),
     [
         (pydantic.HttpUrl, LINK, LINK),
+        (pydantic.AnyUrl, LINK, pydantic.AnyUrl(str(LINK))),
         (pydantic.HttpUrl | None, LINK, str(LINK)),
         (pydantic.IPvAnyAddress, HOST, str(HOST)),
         (ipaddress.IPv4Address, HOST, str(HOST)),
@@ -99,3 +100,12 @@ def test_lock_names_and_origins_ignore_addresses(monkeypatch, protected):
     for target in (HOST, LINK, (1, {"a": Link(url=LINK)})):
         assert (template((target,), {}) == "host:{target}") is protected
     assert (origin(Link(url=LINK)) == origin(Link(url=LINK, host="web2"))) is protected
+
+
+def test_model_with_a_url_that_a_template_omits_is_no_key_argument(open_client, caplog):
+    class Settings(pydantic.BaseModel):
+        api: pydantic.HttpUrl
+
+    profile = open_client().cache("c").cached("profile:{id}")(lambda settings, id: id)
+    assert profile.key(Settings(api=LINK), 42) == "profile:42"
+    assert "matched positional arguments" not in caplog.text

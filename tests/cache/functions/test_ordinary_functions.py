@@ -97,8 +97,9 @@ async def test_async_function_under_a_plain_decorator_is_cached(server_url, name
         return 49
 
     async with AsyncClient.from_url(server_url, namespace=namespace, timeout=60) as client:
-        timed = functools.wraps(price)(lambda product: price(product))
-        cached = client.cache("c", beta=0).cached()(timed)
+        guarded = functools.wraps(price)(lambda product: price(product) if product else 0)
+        cached = client.cache("c", beta=0).cached()(functools.partial(guarded))
+        assert await cached(0) == 0
         assert ([await cached(1), await cached(1)], loads) == ([49, 49], [1])
 
 

@@ -12,18 +12,18 @@ _MODULES: Final = ("ipaddress", "pydantic.networks", "pydantic_core._pydantic_co
 
 
 def address_text(value: Any) -> str | None:
-    """Return the text that identifies an address among those of its class, or else None."""
+    """Return the text that identifies an address, or else None."""
     cls: type = type(value)
     base = _library_class(cls)  # A subclass may print only a part of the address.
     if base is None:
         return None
     if base.__module__ == "ipaddress":
-        return str(base.__str__(value))
+        return f"ipaddress.{base.__name__}.{base.__str__(value)}"
     if hasattr(base, "unicode_string"):
         # Keys appear in logs, and any part of a URL can be a password or a token.
-        return hashlib.sha256(base.__str__(value).encode()).hexdigest()[:32]
+        return f"url.{hashlib.sha256(base.__str__(value).encode()).hexdigest()[:32]}"
     if base.__name__ == "NameEmail":
-        return ascii((value.name, value.email))
+        return f"NameEmail.{(value.name, value.email)!a}"
     return None
 
 

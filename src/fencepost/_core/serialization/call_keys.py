@@ -132,7 +132,7 @@ def _encoder(*, addresses: bool) -> Callable[[Any], str]:
         elif isinstance(value, int | float):
             return encode(int.__int__(value) if isinstance(value, int) else float.__float__(value))
         if addresses and (address := address_text(value)) is not None:
-            return f"!{name}.{_escape(address)}"
+            return f"!{_escape(address)}"
         raise Refused(
             f"a {kind.__qualname__} cannot be part of a key; if it does not affect the result, "
             "pass a key template that leaves it out. Otherwise pass a key function that uses its "

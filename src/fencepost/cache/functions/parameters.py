@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
-from fencepost._core.serialization.call_keys import CallSignature, encode_argument
+from fencepost._core.serialization.call_keys import CallSignature, encode_without_addresses
 from fencepost._core.serialization.dates import Standard, replaced_class
 from fencepost._core.serialization.hints import deferred_hints
 from fencepost.cache.views.sessions import view_factory
@@ -174,7 +174,7 @@ def _other_forms(value: object, classes: Collection[type]) -> list[Any]:
 def _is_data(value: object) -> bool:
     """Return whether a value could be part of a key, unlike a session or a placeholder for one."""
     with contextlib.suppress(Refused):
-        return value is not None and bool(encode_argument(value))
+        return value is not None and bool(encode_without_addresses(value))
     return False
 
 
