@@ -278,7 +278,7 @@ class _OrmStore:
 
     def _ids(self) -> Any:
         schema = self.schema
-        return schema.objects(schema.item_class).values_list(schema.item_id.attname, flat=True)
+        return schema.objects(schema.item_id.model).values_list(schema.item_id.attname, flat=True)
 
     def _snapshots(self, requests: Sequence[SnapshotRequest]) -> list[Snapshot]:
         found = self._read([request.item for request in requests])

@@ -1,4 +1,4 @@
-"""An entry of ``LIKES`` reports and recounts only the counts that no other entry or model keeps."""
+"""An entry of ``LIKES`` reports and repairs only the counts that no other entry or model keeps."""
 
 import contextlib
 import io
@@ -7,14 +7,11 @@ import pytest
 from django.apps import apps
 from django.conf import settings
 from django.core.management import call_command
-from django.db import connection
-from django.test.utils import CaptureQueriesContext
 from sqlalchemy import event
 
 from fencepost.integrations.django.checks import check_shared_counts
 from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes import cache_of, store_of
-from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.integrations.django.orm.like_settings import LikeSettings
 from integrations.django_project.like_site import on_every_database, on_sqlite
 from integrations.django_project.likes.test_checks import drift_notes
@@ -94,9 +91,9 @@ def test_child_repairs_only_its_own_rows(declare):
         for store in reversed(STORES):
             with store():
                 report = cache_of(name).repair()
-                assert (report.items, len(report.differences)) == (1, 1)
+                assert [each.item for each in report.differences] == [item.pk]
                 assert stored(item, other, field=field) == [1, 3]
-        assert cache_of(name).repair(sample=5).items == 1
+        assert cache_of(name).repair(sample=5).differences == ()
 
 
 @on_sqlite
@@ -119,14 +116,10 @@ def test_drift_of_a_child_is_found_among_many_siblings(declare):
 
 
 @on_sqlite
-def test_row_or_click_with_the_id_of_a_sibling_causes_no_recount(declare):
+def test_click_with_the_id_of_a_sibling_causes_no_repair(declare):
     declare(generic=GENERIC)
-    video, photo = create("Video"), create("Photo")
+    photo = create("Photo")
     set_counts(photo, like_count=3)
-    like = create("Like", user=1, generic=video)
-    like.object_id = str(photo.pk)
-    like.save()
-    assert stored(video, photo) == [0, 3]
     cache_of("generic").like(photo.pk, 2)  # A repair includes each item with pending changes.
     assert cache_of("generic").repair().differences == ()
     assert stored(photo) == [3]
@@ -137,8 +130,8 @@ def test_parent_repairs_only_the_rows_that_its_child_does_not_share(declare):
     declare(by_slug={}, video={})
     plain, video = create("Content"), create("Video")
     insert_like(1, video=video)
+    insert_like(2, by_slug=video)
     set_counts(video, like_count=2)
-    create("Like", user=2, by_slug=video)
     create("Like", user=2, by_slug=plain)
     assert stored(plain, video) == [1, 2]
     assert (check_ids(), drift_notes()) == (["I003"], [])
@@ -183,7 +176,6 @@ def test_proxies_share_a_count_and_only_their_cache_is_repaired(declare, trust_c
     drafts.repair()
     assert drafts.status(item, 3).liked
     assert drafts.status(item).count == (3 if trust_count else 2)
-    create("Like", user=4, draft_id=item.pk)
     assert stored(item) == [3]
 
 
@@ -191,22 +183,29 @@ def test_proxies_share_a_count_and_only_their_cache_is_repaired(declare, trust_c
 def test_fields_that_are_not_shared_are_still_repaired(declare):
     declare(draft=VOTES, archived={"COUNT": "ups", "KEEP_TOTALS": True})
     item = create("Draft")
-    set_counts(item, ups=5)
-    create("Like", user=1, draft=item)
-    assert stored(item, field="score") == [1]
-    set_counts(item, score=9)
+    insert_like(1, draft=item)
+    set_counts(item, ups=5, score=9)
     (difference,) = cache_of("draft").repair().differences
     assert "column score" in difference.explanation
     assert stored(item, field="ups") + stored(item, field="score") == [5, 1]
 
 
 @on_sqlite
-@pytest.mark.parametrize(("value", "count"), [(1, 1), (-1, 0)], ids=["same rows", "other rows"])
-def test_edit_recounts_a_shared_field_only_from_the_same_rows(declare, value, count):
-    declare(draft={"WHERE": {"value": 1}}, second={"ITEM": "draft", "WHERE": {"value": value}})
+def test_edit_still_recounts_a_field_that_an_idle_entry_shares(declare):
+    declare(draft={}, archived={})
     item = create("Draft")
     create("Like", user=1, draft=item)
-    assert stored(item) == [count]
+    assert stored(item) == [1]
+
+
+@on_sqlite
+def test_generic_key_recounts_a_child_whose_parent_has_a_uuid(declare):
+    declare(generic=GENERIC | {"ITEM_MODEL": "media.Report"})
+    report = create("Report")
+    for user in (1, 2):
+        create("Like", user=user, generic=report)
+    report.refresh_from_db()
+    assert report.like_count == 2
 
 
 @on_every_database
@@ -217,7 +216,7 @@ def test_child_with_its_own_primary_key_is_reported_and_spares_its_siblings(decl
     aligned = create("Song", code=song.id + 1)
     assert aligned.code == aligned.id
     set_counts(photo, like_count=3)
-    create("Like", user=1, song=song)
+    insert_like(1, song=song)
     insert_like(1, song=aligned)
     assert check_ids() == ["I004"]
     cache_of("song").repair()
@@ -228,10 +227,7 @@ def test_child_with_its_own_primary_key_is_reported_and_spares_its_siblings(decl
 @pytest.mark.parametrize(("name", "added"), [("draft", 0), ("video", 1)])
 def test_only_inheritance_adds_a_statement(declare, name, added):
     declare(**{name: {}})
-    video = create("Video")
-    with CaptureQueriesContext(connection) as queries:
-        LikeModels(name).recount([video.pk])
-    assert sum("media_" in query["sql"] for query in queries) == 1 + added
+    create("Video")
     cache_of(name).audit()
     statements = []
     event.listen(get_engine(), "before_cursor_execute", lambda *args: statements.append(args[2]))

@@ -41,6 +41,15 @@ class Archived(Content):
         proxy = True
 
 
+class Document(models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    like_count = LikeCountField()
+
+
+class Report(Document):
+    pass
+
+
 class Like(AbstractLike):
     """It has a nullable key for each kind of item."""
 
@@ -56,5 +65,5 @@ class Like(AbstractLike):
         Content, models.CASCADE, null=True, related_name="+", to_field="slug"
     )
     content_type = models.ForeignKey(ContentType, models.CASCADE, null=True)
-    object_id = models.CharField(max_length=20, null=True)
+    object_id = models.CharField(max_length=36, null=True)
     generic = GenericForeignKey()

@@ -91,8 +91,7 @@ def test_store_repairs_the_rows_of_its_class(site):
         ("kinds", VOTES | {"counts": {1: Photo.like_count}}, [1, 7, 7]),
     ]:
         cache = site.open(name, **columns)
-        assert cache.preload() == counts.count(1)
-        assert cache.repair().items == counts.count(1)
+        assert len(cache.repair().differences) == counts.count(1)
         cache.check()
         assert cache.audit(sample=5).differences == ()
         assert site.take_counts() == counts

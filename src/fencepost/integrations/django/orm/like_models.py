@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from functools import reduce
 from operator import or_
 from typing import Any, Final
@@ -16,11 +16,11 @@ from django.db.models.functions import Cast, Coalesce, Concat, Greatest, Replace
 from django.db.models.lookups import Exact
 from django.utils import timezone
 
-from fencepost._core.iterables import batches, grouped
+from fencepost._core.iterables import batches
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.db.transactions import open_transaction
 from fencepost.integrations.django.orm.like_kinds import ModelKinds, is_unsigned
-from fencepost.integrations.django.orm.like_settings import LikeSettings
+from fencepost.integrations.django.orm.like_settings import LikeSettings, origin_of
 
 Pairs = list[Any]
 """Likes as (item, user), or reactions as (item, user, kind)."""
@@ -183,42 +183,15 @@ class LikeModels(LikeSettings):
                 list(rows.select_for_update().values_list("pk"))
 
     def recount(self, ids: Iterable[Any]) -> None:
-        """Lock the items and compute the fields in ``recounts`` from their rows.
-
-        A count that includes another entry's likes stays as it is.
-        """
+        """Lock the items and compute the fields in ``recounts`` from their rows."""
         if not self.recounts:
             return
         with transaction.atomic(self.using, savepoint=False):
             self.lock_items(ids)
             rows = self.of_outer_item(self.likes())
-            for rivals, fields in grouped((self._others(f), f) for f in self.recounts).items():
-                totals = {field.attname: self._total(field, rows) for field in fields}
-                for batch in batches(ids):
-                    self.items(self._own_ids(batch, rivals)).update(**totals)
-
-    def _others(self, field: Any) -> tuple[LikeSettings, ...]:
-        """Return the entries that add other like rows to a field."""
-        return tuple(each for each in self.rivals[field] if not self.has_rows_of(each))
-
-    def _own_ids(self, ids: Iterable[Any], rivals: Sequence[LikeSettings]) -> Iterable[Any]:
-        """Return the ids of this entry's items that are no items of the rivals.
-
-        This is a query of its own, because MySQL cannot update a table that a subquery reads.
-        """
-        if any(each.includes_items_of(self) for each in rivals):
-            return []
-        if not (rivals or self.has_other_rows):
-            return ids
-        key = self.item_id.attname
-        rows = self.objects(self.item_class).filter((f"{key}__in", ids))
-        if self.has_separate_ids:
-            rows = rows.filter((self.target.attname, models.F(key)))
-        shared_key = self.totals[0].model._meta.pk.attname
-        for rival in rivals:
-            same = self.objects(rival.item_class).filter((shared_key, models.OuterRef(shared_key)))
-            rows = rows.exclude(models.Exists(same))
-        return list(rows.values_list(key, flat=True))
+            totals = {field.attname: self._total(field, rows) for field in self.recounts}
+            for batch in batches(ids):
+                self.items(batch).update(**totals)
 
     def _total(self, field: Any, rows: Any) -> Any:
         """Return a subquery for what like rows contribute to one of the ``totals``."""
@@ -266,7 +239,7 @@ class LikeModels(LikeSettings):
         """Limit like rows in a subquery to those of the outer query's item."""
         item: Any = models.OuterRef(self.item_id.attname)
         if is_text(self.item):
-            item = _as_text(item, self.target)
+            item = _as_text(item, origin_of(self.target))
         return rows.filter((self.item.attname, item))
 
     def subtract_likes(self, ids: Iterable[Any], users: Iterable[Any]) -> None:

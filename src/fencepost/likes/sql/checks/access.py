@@ -79,8 +79,8 @@ def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list
 def require_unlocked(connection: Connection, tables: LikeTables) -> None:
     """Fail after a second if a migration holds one of the tables. This needs a write transaction."""
     dialects.limit_lock_waits(connection, 1.0, mysql_tables=True)
-    for query in (tables.ownership.items(), select(tables.like_item)):
-        connection.execute(query.limit(0))
+    for column in (tables.item, tables.like_item):
+        connection.execute(select(column).limit(0))
 
 
 def setup_warnings(connection: Connection, tables: LikeTables) -> list[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Column, ColumnElement, Connection, Select, select, true
+from sqlalchemy import Column, ColumnElement, Connection, Select, and_, exists, select, true
 
 from fencepost.likes.sql.mapping.lookup import rows_in
 from fencepost.likes.store import Id
@@ -96,8 +96,13 @@ class MappedOwnership(Ownership):
         ]
 
     def _is_instance(self, mapper: Mapper[Any]) -> ColumnElement[bool]:
-        from sqlalchemy.orm import aliased  # A store on plain tables does not load the ORM.
-
-        instance = aliased(mapper, flat=True)
-        its_id = getattr(instance, mapper.get_property_by_column(self._item).key)
-        return select(its_id).where(its_id == self._item).exists()
+        """Avoid an ORM query, which fails in a script that has not imported every related class."""
+        joins = [each.inherit_condition for each in mapper.iterate_to_root()]
+        conditions = [join for join in joins if join is not None]
+        has_joins = bool(conditions)
+        if mapper.single and mapper.polymorphic_on is not None:
+            identities = [each.polymorphic_identity for each in mapper.self_and_descendants]
+            conditions.append(mapper.polymorphic_on.in_(identities))
+        if not has_joins:
+            return and_(true(), *conditions)
+        return exists().where(*conditions).correlate(self._item.table)

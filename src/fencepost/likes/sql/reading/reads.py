@@ -273,7 +273,7 @@ class Reads:
 
     def page_of_items(self, connection: Connection, limit: int, after: Id | None) -> list[Id]:
         tables = self._tables
-        query = tables.ownership.items().order_by(tables.item).limit(limit)
+        query = select(tables.item).order_by(tables.item).limit(limit)
         if after is not None:
             query = query.where(tables.item > after)
         return list(connection.execute(query).scalars())
@@ -282,19 +282,20 @@ class Reads:
         self, connection: Connection, limit: int, before: Id | None, after: Id | None
     ) -> list[Id]:
         item = self._tables.item
-        query = self._tables.ownership.items()
-        query = query.where(item.is_not(None) if before is None else item < before)
+        query = select(item).where(item.is_not(None) if before is None else item < before)
         if after is not None:
             query = query.where(item > after)
         return list(connection.scalars(query.order_by(item.desc()).limit(limit)))
 
     def count_items(self, connection: Connection, limit: int) -> int:
-        first = self._tables.ownership.items().limit(limit).subquery()
+        first = select(self._tables.item).limit(limit).subquery()
         return connection.scalar(select(func.count()).select_from(first)) or 0
 
     def sample(self, connection: Connection, count: int) -> list[Id]:
-        query = self._tables.ownership.items().order_by(func.random()).limit(count)
-        return list(connection.scalars(query))
+        tables = self._tables
+        return list(
+            connection.execute(select(tables.item).order_by(func.random()).limit(count)).scalars()
+        )
 
     def committed_versions(
         self, connection: Connection, scope: str, items: Iterable[Id]
