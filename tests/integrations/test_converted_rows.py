@@ -341,20 +341,26 @@ def test_rows_of_queries_are_converted_only_to_a_class(session):
     assert written(tuple[Public, int], counted) == ((ANN, 3), False)
 
 
-def test_loaded_row_keeps_its_own_serializer():
-    class Masked(Model, table=True):
-        id: int = Field(primary_key=True)
-        name: str
-        team_id: int = Field(foreign_key="team.id")
-        team: Team = Relationship()
+class Masked(Model, table=True):
+    id: int = Field(primary_key=True)
+    name: str
+    team_id: int = Field(foreign_key="team.id")
+    team: Team = Relationship()
 
-        @pydantic.field_serializer("name")
-        def mask(self, name):
-            return name[0]
+    @pydantic.field_serializer("name")
+    def mask(self, name):
+        return name[0]
 
-    row = Masked(id=1, name="Ann", team_id=1, team=Team(id=1, title="Red", token=""))
+
+@pytest.mark.parametrize("typed", [False, True])
+@pytest.mark.parametrize("end", ["flush", "commit"])
+def test_row_keeps_its_own_serializer(session, end, typed):
+    session.add(row := Masked(id=1, name="Ann", team=session.get(Team, 1)))
     for cls in (Public, WithTeam):
-        assert written(cls, row)[0] == cls(id=1, name="A")
+        getattr(session, end)()
+        assert written(cls, row, typed)[0] == cls(id=1, name="A")
+    with pytest.raises(Refused, match="serializer hides or changes a declared column"):
+        written(Public | Problem, row)
 
 
 class Picky(Public):
@@ -395,6 +401,14 @@ def test_loaded_sqlmodel_row_sends_no_query_and_names_an_omitted_relationship(se
     assert codec.as_read(row) == codec.as_read(row) == WithTeam(id=1, name="Ann")
     assert "team" not in vars(row)
     assert caplog.text.count("a User row is converted without its relationships (team)") == 1
+
+
+def test_loaded_relationship_is_kept_beside_a_field_that_the_row_lacks(session):
+    class Profile(WithTeam):
+        is_following: bool = False
+
+    row = session.get(User, 1, options=[orm.joinedload(User.team)])
+    assert written(Profile, row) == (Profile(id=1, name="Ann", team=TeamBase(title="Red")), False)
 
 
 def test_dump_gains_no_relationship_that_would_stay_whole(session):

@@ -167,7 +167,14 @@ class Codec(Generic[T]):
     @functools.cached_property
     def _rows(self) -> DeclaredRows:
         # An annotation allows any subclass, but an explicit type drops a subclass's fields.
-        return DeclaredRows(self._type, self._losses.subject, narrows=not self._from_annotation)
+        narrows = not self._from_annotation
+        return DeclaredRows(self._type, self._losses.subject, self._through_dump, narrows=narrows)
+
+    def _through_dump(self, value: Any) -> Any:
+        """Return what the plain format makes of a value."""
+        if self._keys or self._checked is not self._type:  # A union of classes would become a dict.
+            raise TypeError("the type has no plain format")
+        return self.decode_plain(self._encode(value))
 
     @functools.cached_property
     def fingerprint(self) -> bytes:
@@ -276,14 +283,12 @@ class Codec(Generic[T]):
         size, kinds = measure(value)
         self._check_size(size)
         dumped = NO_DUMP
-        # Without its own decoder, a type such as a union of two classes would become plain data.
-        if self._checked is self._type:
-            with contextlib.suppress(Exception):  # An application's validator may raise anything.
-                result = self.decode_plain(self._encode(value))
-                if not (changes := differences(value, result)):
-                    return value
-                if any(_is_other_class(*pair) for pair in changes):
-                    dumped = result
+        with contextlib.suppress(Exception):  # An application's validator may raise anything.
+            result = self._through_dump(value)
+            if not (changes := differences(value, result)):
+                return value
+            if any(_is_other_class(*pair) for pair in changes):
+                dumped = result
         fitted = self._convert_rows(value, kinds, dumped)
         # The container of a converted row may need a conversion too.
         return fitted if fitted is value or fitted is dumped else self.conform(fitted)

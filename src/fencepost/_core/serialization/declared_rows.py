@@ -10,6 +10,7 @@ serializers, so it is used if it fits. Otherwise ``row_conversion`` reads the ro
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from fencepost._core.load_warnings import warn_after_load
@@ -24,7 +25,6 @@ from fencepost._core.serialization.partial_rows import missing_columns, warn_of_
 from fencepost._core.serialization.row_conversion import (
     UnconvertibleRow,
     convert_rows,
-    has_attribute,
 )
 from fencepost._core.serialization.values import parts_of, rows_in, states_of
 
@@ -38,9 +38,13 @@ class DeclaredRows:
         annotation: The declared type.
         subject: Names the values in a message, as in ``"the result of price"``.
         narrows: Whether the row of a subclass is converted too, unless the declared class is mapped.
+        dump: Converts a value through its dump, or raises.
     """
 
-    def __init__(self, annotation: Any, subject: str, *, narrows: bool) -> None:
+    def __init__(
+        self, annotation: Any, subject: str, dump: Callable[[Any], Any], *, narrows: bool
+    ) -> None:
+        self._dump = dump
         self._allowed = allowed_types(annotation)
         self._subject = subject
         self._narrows = narrows
@@ -65,17 +69,25 @@ class DeclaredRows:
         if not any(map(orm_rows.is_row_class, set(map(type, parts)))):
             return unchanged
         if dumped is not NO_DUMP:
-            models = [state for state in states_of(parts) if hasattr(state.class_, "model_dump")]
-            # Rows of one class that have loaded the same attributes need only one check.
-            distinct = [*{(state.class_, *state.dict): state for state in models}.values()]
-            if not any(map(self._dumps_nothing, distinct)):
-                return self._complete(value, dumped, models, distinct)
+            models = _models(parts)
+            if not any(map(self._dumps_nothing, _distinct(models))):
+                return self._complete(value, dumped, models)
         try:
             converted = convert_rows(value, self._allowed, narrows=self._narrows, loads=True)
         except UnconvertibleRow as error:
             # A validator's error would quote the row's columns.
             raise UnconvertibleRow(f"{self._subject} cannot be stored: {error}") from None
-        return unchanged if converted is value else converted
+        if converted is value:
+            return unchanged
+        models = _models(parts_of(value))  # The conversion has loaded what the rows lacked.
+        if all(map(self._dumps_its_attributes, models)):
+            return converted
+        with contextlib.suppress(Exception):  # An application's validator may raise anything.
+            return self._complete(value, self._dump(value), models)
+        raise UnconvertibleRow(
+            f"{self._subject} cannot be stored: a row's serializer hides or changes a declared "
+            "column, but its dump does not fit the declared type; convert the row yourself"
+        )
 
     def _dumps_nothing(self, state: Any) -> bool:
         """Return whether a row has lost every column that the declared type could take."""
@@ -83,14 +95,15 @@ class DeclaredRows:
         wanted = self._fields.intersection(columns) or columns
         return bool(missing_columns(state) and state.dict.keys().isdisjoint(wanted))
 
-    def _complete(self, value: Any, dumped: Any, models: list[Any], distinct: list[Any]) -> Any:
+    def _complete(self, value: Any, dumped: Any, models: list[Any]) -> Any:
         """Add the loaded relationships that a dump omits, or else log which fields get defaults."""
+        distinct = _distinct(models)
         for state in distinct:
             if missing_columns(state) & self._fields:
                 warn_of_missing_columns(state)
         links = {state: names for state in distinct if (names := self._declared_links(state))}
-        are_loaded = all(names <= state.dict.keys() for state, names in links.items())
-        if links and are_loaded and all(map(self._dumps_its_attributes, models)):
+        has_loaded = any(names & state.dict.keys() for state, names in links.items())
+        if has_loaded and all(map(self._dumps_its_attributes, models)):
             with contextlib.suppress(UnconvertibleRow):
                 converted = convert_rows(value, self._allowed, narrows=True, loads=False)
                 if not rows_in(converted):
@@ -108,11 +121,8 @@ class DeclaredRows:
     def _declared_links(self, state: Any) -> set[str]:
         """Return the relationships of a row that are fields of a class to which it may be converted."""
         names = self._fields.intersection(state.mapper.relationships.keys())
-        fitting = [
-            fields
-            for fields in self._records
-            if fields & names and all(has_attribute(state.class_, name) for name in fields)
-        ]
+        columns = {*state.mapper.column_attrs.keys()}
+        fitting = [fields for fields in self._records if fields & columns or fields <= names]
         return names.intersection(set().union(*fitting))
 
     def _dumps_its_attributes(self, state: Any) -> bool:
@@ -120,3 +130,13 @@ class DeclaredRows:
         names = self._fields.intersection(record_fields(state.class_), state.dict)
         dump = state.obj().model_dump(include=names, round_trip=True, by_alias=False)
         return bool(dump == {name: state.dict[name] for name in names})
+
+
+def _models(parts: Collection[Any]) -> list[Any]:
+    """Return the state of each SQLModel row. The dump of a dataclass row reads its attributes."""
+    return [state for state in states_of(parts) if hasattr(state.class_, "model_dump")]
+
+
+def _distinct(states: list[Any]) -> list[Any]:
+    """Return one of the rows of each class that have loaded the same attributes."""
+    return [*{(state.class_, *state.dict): state for state in states}.values()]

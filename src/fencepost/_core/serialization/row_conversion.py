@@ -91,7 +91,7 @@ class _Walk:
 
     def _build(self, target: AllowedType, row: Any) -> Any:
         source = orm_rows.with_attributes(row)
-        names = [name for name in target.fields if has_attribute(source, name)]
+        names = [name for name in target.fields if _has_attribute(source, name)]
         related = _Walk(self._guard, narrows=True)  # Nobody has asked to store those rows whole.
         if hasattr(target.cls, "model_validate"):
             if isinstance(row, target.cls):  # pydantic would return the row itself.
@@ -189,14 +189,15 @@ def _refusal(
     if len(errors) == 1 and isinstance(errors[0], UnconvertibleRow):
         return errors[0]  # It names a related row.
     names = " or ".join(each.cls.__name__ for each in allowed if each.cls is not types.NoneType)
-    problem = f"a {type(row).__name__} row cannot be converted to {names or 'the declared type'}"
+    kind = type(row).__name__ if orm_rows.mapper_of(type(row)) else "result"
+    problem = f"a {kind} row cannot be converted to {names or 'the declared type'}"
     if reasons := ["it fits more than one"] if fits_several else [*map(_reason, errors)]:
         problem += f" ({'; '.join(reasons)})"
     if not (unloaded := sorted(_to_refresh(row, allowed))):
         return UnconvertibleRow(f"{problem}; convert it yourself")
     return UnconvertibleRow(
         f"{problem}. If the row is still in its session, flush and then call "
-        f"session.refresh(row, {unloaded}), with await on an AsyncSession. "
+        f"session.refresh(row, {unloaded}) after any commit, with await on an AsyncSession. "
         "Otherwise convert it yourself before the session ends"
     )
 
@@ -241,6 +242,6 @@ def _validator(model: Any) -> Callable[[Any], Any]:
     return functools.partial(validate, **options)
 
 
-def has_attribute(owner: Any, name: str) -> bool:
+def _has_attribute(owner: Any, name: str) -> bool:
     """Test for an attribute without loading it."""
     return inspect.getattr_static(owner, name, _ABSENT) is not _ABSENT
