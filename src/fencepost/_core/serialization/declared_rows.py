@@ -22,10 +22,7 @@ from fencepost._core.serialization.allowed_types import (
 )
 from fencepost._core.serialization.hints import declared_types
 from fencepost._core.serialization.partial_rows import missing_columns, warn_of_missing_columns
-from fencepost._core.serialization.row_conversion import (
-    UnconvertibleRow,
-    convert_rows,
-)
+from fencepost._core.serialization.row_conversion import UnconvertibleRow, convert_rows
 from fencepost._core.serialization.values import parts_of, rows_in, states_of
 
 NO_DUMP: Final = object()
