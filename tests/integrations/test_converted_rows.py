@@ -471,12 +471,14 @@ async def test_async_session_is_left_alone_and_the_advice_works(
 
         row = await session.get(model, 1)
         await cache.set(read.key(1), row)
+        checkouts = []
+        sa.event.listen(engine.sync_engine, "checkout", lambda *_: checkouts.append(1))
         result = await cache.write_through(read.key(1), row, lambda _: session.commit())
         assert (result.reason, await cache.peek(read.key(1))) == ("refused", None)
         assert "session.refresh(row, ['id', 'name'])" in caplog.text
         with pytest.raises(Refused, match=r"session\.refresh\(row, \['id', 'name'\]\)"):
             await cache.set(read.key(1), row)
-        assert (session.in_transaction(), engine.pool.checkedout()) == (False, 0)
+        assert (session.in_transaction(), checkouts) == (False, [])
         await session.refresh(row, ["id", "name"])
         await cache.set(read.key(1), row)
         assert await read(1) == Lenient(id=1, name="Ann")
