@@ -82,8 +82,7 @@ def listener_opens_a_second_session(run):
 
 @scenario("flask", defaults="newest")
 def row_for_a_public_schema(run):
-    run.call("rename_with_row", run.post, "Saved")
-    run.call("public_post", run.post, expect={"title": "Saved"})
+    run.call("rename_with_row", run.post, "Saved", expect={"title": "Saved"})
 
 
 @scenario("fastapi", defaults="newest")

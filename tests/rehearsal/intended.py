@@ -234,7 +234,7 @@ SINCE_1_4_0 = [
     *because(
         "A row that is written to a function's key is converted to the declared class.",
         "row_for_a_public_schema *",
-        {"failure: public_post gives a wrong answer": None, "log: highest level": None},
+        {"failure: rename_with_row gives a wrong answer": None, "log: highest level": None},
     ),
     *because(
         "AsyncClient locks an async def under a plain decorator.",

@@ -241,10 +241,6 @@ def rename_with_row(post, text):
     row = session.get_one(Post, post)
     row.title = text
     cache.write_through(cached_public_post.key(post), row, lambda _: session.commit())
-
-
-@action
-def public_post(post):
     return {name: str(value) for name, value in vars(cached_public_post(post)).items()}
 
 
