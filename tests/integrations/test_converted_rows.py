@@ -1,5 +1,6 @@
 """A row that the declared type does not allow is converted from its attributes, or refused."""
 
+import contextlib
 import sqlite3
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -101,6 +102,7 @@ ANN = Public(id=1, name="Ann")
 def forget_warnings(monkeypatch):
     monkeypatch.setattr(partial_rows, "_reported_missing", set())
     write._warn_of_refusal.cache_clear()
+    declared_rows._warn_of_defaults.cache_clear()
 
 
 def populate(connection):
@@ -397,8 +399,8 @@ def test_expired_row_without_a_session_is_refused(session, annotation, typed):
 
 def test_loaded_sqlmodel_row_sends_no_query_and_names_an_omitted_relationship(session, caplog):
     row = session.get(User, 1)
-    codec = Codec(WithTeam)
-    assert codec.as_read(row) == codec.as_read(row) == WithTeam(id=1, name="Ann")
+    for _ in range(2):
+        assert Codec(WithTeam).as_read(row) == WithTeam(id=1, name="Ann")
     assert "team" not in vars(row)
     assert caplog.text.count("a User row is converted without its relationships (team)") == 1
 
@@ -485,6 +487,29 @@ async def test_async_session_is_left_alone_and_the_advice_works(
     await engine.dispose()
 
 
+@pytest.mark.parametrize("guarded", [True, False], ids=["guarded", "control"])
+async def test_refusal_begins_no_transaction_in_an_async_session(sqlite_url, monkeypatch, guarded):
+    if not guarded:
+        monkeypatch.setattr(row_conversion.LoadGuard, "watch", lambda *_: None)
+    engine = create_async_engine(sa.make_url(sqlite_url).set(drivername="sqlite+aiosqlite"))
+    async with AsyncSession(engine) as session:
+        await session.run_sync(lambda sync: populate(sync.connection()))
+        row = await session.get(PlainUser, 1)
+        await session.commit()
+        # Outside run_sync(), the control's query would leave coroutines that nothing awaits.
+        with pytest.raises(Refused) if guarded else contextlib.nullcontext():
+            await session.run_sync(lambda _: written(Public, row))
+        assert session.in_transaction() != guarded
+    await engine.dispose()
+
+
+def test_control_attributes_alone_bypass_a_serializer(session, monkeypatch):
+    monkeypatch.setattr(declared_rows.DeclaredRows, "_dumps_its_attributes", lambda *_: True)
+    session.add(row := Masked(id=1, name="Ann", team_id=1))
+    session.commit()
+    assert written(Public, row)[0] == ANN
+
+
 def test_conversion_leaves_the_session_as_it_was(session):
     for model in (PlainUser, User):
         row = session.get(model, 1, options=[orm.joinedload(model.team)])
@@ -506,6 +531,18 @@ def test_write_through_logs_a_validators_error_and_removes_the_entry(
     assert client.cache("users").peek(1) is None
     assert caplog.text.count("RuntimeError") == 1
     assert SECRET not in caplog.text
+
+
+def test_write_through_does_not_hide_a_time_limit_during_its_last_call(client, monkeypatch):
+    class SoftTimeLimit(Exception):
+        pass
+
+    async def interrupted(*_):
+        raise SoftTimeLimit
+
+    monkeypatch.setattr(write, "_end_with_value", interrupted)
+    with pytest.raises(SoftTimeLimit):
+        client.cache("users").write_through(1, "Ann", lambda _: None)
 
 
 def test_failed_query_is_raised_only_while_the_save_is_uncommitted(client, session):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import random
 import shutil
@@ -660,3 +661,24 @@ async def test_forked_child_keeps_parents_lock_and_can_acquire(
 ) -> None:
     await open_quorum(three).init()
     await run_in_subprocess(FORKS, three, namespace)
+
+
+async def test_decorator_holds_or_refuses_a_wrapped_async_def(
+    three: list[ServerProcess], open_quorum: Open
+) -> None:
+    api = open_quorum(three)
+    await api.init()
+
+    async def try_again() -> None:
+        async with api.lock(wait=0):
+            pass
+
+    def nested() -> Any:
+        return asyncio.create_task(try_again())
+
+    timed = functools.wraps(try_again)(lambda: try_again())
+    with pytest.raises(LockTimeout):
+        await api.lock(wait=60)(functools.wraps(try_again)(nested))()
+    threads = open_quorum(three, "threads")
+    with pytest.raises(Refused, match="use AsyncClient"):
+        await threads.call(threads.lock("other", wait=60)(timed))

@@ -37,6 +37,13 @@ def layers_of(function: Callable[..., Any], *, undeclared: bool = False) -> list
     return layers
 
 
+def innermost(function: Any) -> Any:
+    """Return the function below all decorators and partials, or a callable object's method."""
+    while isinstance(function := inspect.unwrap(function), functools.partial):
+        function = function.func
+    return function if inspect.isroutine(function) else type(function).__call__
+
+
 def _held_by_wrapper(layer: Any) -> list[Any]:
     """Return the variables or attributes of a callable that takes ``*args`` and ``**kwargs``."""
     function = layer if inspect.isfunction(layer) else type(layer).__call__

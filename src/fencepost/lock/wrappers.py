@@ -15,6 +15,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
 
 from fencepost._core.layers import layers_of
+from fencepost._core.load_warnings import warn_after_load
 from fencepost._core.serialization.call_keys import function_name
 from fencepost.errors import Refused
 from fencepost.observe import log
@@ -113,7 +114,7 @@ class SyncCheck(_Check):
 
 @functools.lru_cache(maxsize=1024)  # Each request may decorate its own closure.
 def _warn_once(function: str, problem: str) -> None:
-    log.warning("%s %s", function, problem)
+    warn_after_load("%s %s", function, problem, logger=log)
 
 
 def _is_generator(function: object) -> bool:

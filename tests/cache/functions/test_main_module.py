@@ -51,7 +51,7 @@ def define(open_client):
 @each_form
 def test_each_page_has_its_own_results(main, define, form):
     main.__file__ = "/site/app.py"
-    pages = ["app", "sales", "pages/sales", "pages/pay", "admin/pay", "../shared/pay"]
+    pages = ["app", "sales", "pages/sales", "pages/pay", "admin/pay", "../common/pay"]
     assert [define(page, form, __file__=f"/site/{page}.py")(1) for page in pages] == pages
 
 

@@ -329,7 +329,7 @@ async def append_under_timed_lock(post):
     async def append(post):
         async with AsyncSession(engine) as session:
             row = await session.get_one(Post, post)
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.02)  # Without the lock, the calls would overlap here.
             row.title += "!"
             await session.commit()
 

@@ -10,6 +10,7 @@ serializers, so it is used if it fits. Otherwise ``row_conversion`` reads the ro
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Collection
 from typing import Any, Final
 
@@ -48,7 +49,6 @@ class DeclaredRows:
         classes = {cls for _, cls in declared_types(annotation) if not orm_rows.mapper_of(cls)}
         self._records = [{*record_fields(cls)} for cls in classes]
         self._fields: set[str] = set().union(*self._records)
-        self._reported: set[type] = set()
 
     def convert(self, value: Any, dumped: Any = NO_DUMP) -> Any:
         """Return a copy that has only allowed rows, or the value itself if it has no others.
@@ -106,13 +106,7 @@ class DeclaredRows:
                 if not rows_in(converted):
                     return converted
         for state, names in links.items():
-            if state.class_ not in self._reported:
-                self._reported.add(state.class_)
-                warn_after_load(
-                    "in %s, a %s row is converted without its relationships (%s), so those fields "
-                    "get their defaults; if readers need them, convert the row yourself",
-                    *(self._subject, state.class_.__name__, ", ".join(sorted(names))),
-                )
+            _warn_of_defaults(self._subject, state.class_.__name__, ", ".join(sorted(names)))
         return dumped
 
     def _declared_links(self, state: Any) -> set[str]:
@@ -127,6 +121,15 @@ class DeclaredRows:
         names = self._fields.intersection(record_fields(state.class_), state.dict)
         dump = state.obj().model_dump(include=names, round_trip=True, by_alias=False)
         return bool(dump == {name: state.dict[name] for name in names})
+
+
+@functools.lru_cache(maxsize=1024)  # Each request may decorate its own closure.
+def _warn_of_defaults(subject: str, row: str, relationships: str) -> None:
+    warn_after_load(
+        "in %s, a %s row is converted without its relationships (%s), so those fields get their "
+        "defaults; if readers need them, convert the row yourself",
+        *(subject, row, relationships),
+    )
 
 
 def _models(parts: Collection[Any]) -> list[Any]:

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fencepost._core.layers import innermost
 from fencepost._core.serialization import orm_rows
 from fencepost._core.serialization.dates import replaced_class
 
@@ -83,10 +84,7 @@ class _Annotations:
         self._written = {
             name: hint for name, hint in written.items() if hint is not signature.empty
         }
-        while isinstance(function := inspect.unwrap(function), functools.partial):
-            function = function.func
-        if not inspect.isroutine(function):
-            function = type(function).__call__
+        function = innermost(function)
         self._qualname = getattr(function, "__qualname__", "")
         self._globals = getattr(function, "__globals__", {})
         self._type_params = getattr(function, "__type_params__", ())

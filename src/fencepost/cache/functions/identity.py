@@ -21,9 +21,10 @@ import weakref
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
+from fencepost._core.layers import innermost
 from fencepost._core.serialization.call_keys import encode_without_addresses, function_name
 from fencepost._core.serialization.codec import ORIGIN_PART
-from fencepost.cache.functions.main_module import innermost, is_interactive, name_with_page
+from fencepost.cache.functions.main_module import is_interactive, name_with_page
 from fencepost.errors import Refused
 
 _MAX_DEPTH: Final = 5
@@ -40,7 +41,7 @@ class FunctionIdentity:
         function: The callable.
         in_key: The parameters that are always part of the key, so that their defaults do not matter.
         captures: Whether to analyze what the callable captured. Otherwise its name identifies it.
-        default_key: Whether its name is part of its keys. Pages and notebooks are told apart only then.
+        default_key: Whether it has default keys. Only those depend on a page's path or a notebook's code.
 
     Attributes:
         name: The dotted name.
@@ -120,7 +121,7 @@ class FunctionIdentity:
 
     def _visit_interactive(self, function: Any) -> None:
         """Record the code of a notebook's function, even if it is below a decorator."""
-        if self._default_key and is_interactive(inner := innermost(function)):
+        if self._default_key and is_interactive(inner := inspect.unwrap(innermost(function))):
             self.is_interactive = True
             self._code.append(analyze(inner.__code__)[0])
 

@@ -6,7 +6,6 @@ identifies its functions, but all pages of an application share that name, and a
 
 from __future__ import annotations
 
-import functools
 import inspect
 import os
 import pathlib
@@ -14,6 +13,7 @@ import re
 import sys
 from typing import Any, Final
 
+from fencepost._core.layers import innermost
 from fencepost._core.serialization.call_keys import function_name
 
 _KEY_SYNTAX: Final = re.compile(r"[(#%]")
@@ -22,7 +22,7 @@ _KEY_SYNTAX: Final = re.compile(r"[(#%]")
 def name_with_page(function: Any) -> str:
     """Return a callable's name. That of a page's function is like ``app.pages.sales.load``."""
     name = function_name(function)
-    scope = getattr(innermost(function), "__globals__", {})
+    scope = getattr(inspect.unwrap(innermost(function)), "__globals__", {})
     script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     if not _is_page(scope) or os.path.realpath(scope["__file__"]) == os.path.realpath(script):
         return name
@@ -45,14 +45,6 @@ def is_interactive(function: Any) -> bool:
     # A script loses its __file__ when its last line has run, although its threads may go on.
     has_source = hasattr(getattr(main, "__loader__", None), "get_data")
     return not has_source and not hasattr(main, "__file__")
-
-
-def innermost(function: Any) -> Any:
-    """Return the function below all decorators and partials, or a callable object's method."""
-    function = inspect.unwrap(function)
-    if isinstance(function, functools.partial):
-        return innermost(function.func)
-    return function if inspect.isroutine(function) else inspect.unwrap(type(function).__call__)
 
 
 def _is_page(scope: dict[str, Any]) -> bool:
