@@ -365,6 +365,27 @@ def test_row_keeps_its_own_serializer(session, end, typed):
         written(Public | Problem, row)
 
 
+class Card(Model, table=True):
+    id: int = Field(primary_key=True)
+    name: str
+    number: str
+    team_id: int = Field(foreign_key="team.id")
+    team: Team = Relationship()
+
+    @pydantic.model_serializer(mode="wrap")
+    def shorten(self, dump):
+        columns = dump(self)
+        return columns | {"number": columns["number"][-4:]}
+
+
+def test_serializer_may_read_a_column_that_the_class_lacks(session):
+    session.add(row := Card(id=1, name="Ann", number=SECRET, team=session.get(Team, 1)))
+    expected = WithTeam(id=1, name="Ann", team=TeamBase(title="Red"))
+    for end in (session.flush, session.commit):
+        end()
+        assert written(WithTeam, row) == (expected, False)
+
+
 class Picky(Public):
     @pydantic.model_validator(mode="before")
     @classmethod

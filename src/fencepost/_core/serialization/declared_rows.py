@@ -119,8 +119,11 @@ class DeclaredRows:
     def _dumps_its_attributes(self, state: Any) -> bool:
         """Return false if a row's dump hides or changes a declared column, as a mask does."""
         names = self._fields.intersection(record_fields(state.class_), state.dict)
-        dump = state.obj().model_dump(include=names, round_trip=True, by_alias=False)
-        return bool(dump == {name: state.dict[name] for name in names})
+        try:
+            dump = state.obj().model_dump(round_trip=True, by_alias=False)
+            return all(dump[name] == state.dict[name] for name in names)
+        except Exception:  # A column is excluded, or an application's serializer has raised.
+            return False
 
 
 @functools.lru_cache(maxsize=1024)  # Each request may decorate its own closure.
