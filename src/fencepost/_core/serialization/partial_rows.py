@@ -33,6 +33,7 @@ def omitted_by_copy(state: Any, fields: Iterable[str]) -> set[str]:
     return unloaded.difference(stored, _never_loaded(state.mapper))
 
 
+@functools.lru_cache(maxsize=1024)
 def _never_loaded(mapper: Any) -> set[str]:
     """Return the attributes that even a row in a session does not load when they are read."""
     links = {link.key for link in mapper.relationships if link.lazy in _NEVER_LAZY}
