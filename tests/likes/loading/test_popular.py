@@ -14,10 +14,11 @@ from fencepost.errors import Refused, Unavailable
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.loading import budget, loader
 from fencepost.likes.protocol import load_buckets as loads
+from fencepost.likes.protocol.layout import parse_head
 from fencepost.likes.protocol.load import load_many
 from fencepost.likes.protocol.load_buckets import Sizes
 from fencepost.likes.protocol.shard import LoadRequest
-from fencepost.likes.protocol.state import send_changes
+from fencepost.likes.protocol.state import send_changes, set_call
 from fencepost.likes.scripts import SCRIPTS
 from likes.test_batching import BasicStore, record_statements
 from support.until import until
@@ -204,6 +205,56 @@ async def test_growing_item_is_loaded_again_before_anything_misses(
         await likes.run_loads()
     await assert_likers(likes, 1, users)
     assert (likes.api.stats()["misses"] > 0) is control
+
+
+@pytest.mark.parametrize(("is_busy", "loads"), [(True, 1), (False, 0)], ids=["busy", "quiet"])
+async def test_only_a_busy_item_is_loaded_again_before_it_is_full(
+    open_likes, stored, is_busy, loads
+):
+    likes, users = open_likes(), [f"{n:060}" for n in range(8)]  # The seventh leaves little room.
+    assert await likes.preload([1]) == 1
+    heads = set()
+    for user in users:
+        await likes.like(1, user)
+        await likes.run_loads()
+        heads.add(parse_head(stored()["N:1"]).prefix)
+        if not is_busy:
+            await likes.drain(60)
+    assert len(heads) == 1 + loads
+    await assert_likers(likes, 1, users)
+    assert likes.api.stats()["misses"] == 0
+
+
+async def test_item_that_may_not_grow_is_read_early_only_once(open_likes, monkeypatch):
+    refused = []
+
+    async def refuse(_loader, _io, sizes):
+        refused.extend(sizes)
+        return [*sizes]
+
+    likes = open_likes()
+    assert await likes.preload([1]) == 1
+    monkeypatch.setattr(loader.Loader, "_reserve", refuse)
+    monkeypatch.setattr(loader, "_MIN_GROWTH", 0)  # As if each like came from another process.
+    for n in range(8):
+        await likes.like(1, f"{n:060}")
+        await likes.run_loads()
+    assert await likes.preload([1]) == 1
+    assert refused == ["1"]
+
+
+@pytest.mark.parametrize("control", [False, True], ids=["", "negative control"])
+def test_only_the_like_that_leaves_little_room_gets_a_hint(make_lab, control):
+    lab = make_lab(scripts=without("set", " and room_before >= low_room") if control else SCRIPTS)
+    item = lab.item("ann")
+    lab.read(item)
+    changes = [(f"{n:060}", "1") for n in range(9)]
+    hints = []
+    for change in changes:
+        (reply,) = run_sync(lab.port.run(set_call(lab.shard, lab.known, str(item), [change])))
+        hints.append(reply.hint)
+    assert hints[:6] == [""] * 6
+    assert hints[6:] == ["low", "low" if control else "", "outgrown"]
 
 
 @pytest.mark.parametrize(("growth", "loads"), [(loader._MIN_GROWTH, 2), (1, 30)])

@@ -53,7 +53,7 @@ class ShardSet(Shards):
         self.namespace = client.namespace
         self.counters = LikeCounters(client.hook)
         self.role = Role()
-        self.on_outgrown: list[Callable[[str, int], None]] = []
+        self.on_outgrown: list[Callable[[str, int, bool], None]] = []
         self.ledger = Ledger(count, all_committed=options.durability == "committed")
         self.unopened: set[int] = set()
         self._waits = waits

@@ -106,8 +106,8 @@ class SqlReads:
         if self.loader.charge(counts, shared_by, self._io.now(), unknown):
             self._start_loader()
 
-    def _reload(self, item: str, count: int) -> None:
-        if self.loader.queue_outgrown(item, count):
+    def _reload(self, item: str, count: int, is_early: bool) -> None:
+        if self.loader.queue_outgrown(item, count, is_early):
             self._start_loader()
 
     def _start_loader(self) -> None:

@@ -12,7 +12,8 @@ about to fork. A child that inherits a running SQLite statement can never releas
 If the table does not fit, the newest items and those that keep missing displace others at once.
 
 An item that outgrows its room has about doubled, so its new likes have paid for the next load. It is
-queued without waiting for misses, and joins the next batch.
+queued without waiting for misses, and joins the next batch. A busy item is queued early, while it
+still has a little room. ``set.lua`` decides when.
 """
 
 from __future__ import annotations
@@ -101,6 +102,7 @@ class Loader(PerProcess):
         self._lock = threading.Lock()
         self._charged: dict[str, _Charge] = {}
         self._outgrown: dict[str, int] = {}  # The count at which each item was last queued.
+        self._early: set[str] = set()  # Queued items that need a load although they are complete.
         self._forget_at = 0.0
         self._is_idle = False
         self._tombstones = Tombstones(self._shards)
@@ -160,14 +162,16 @@ class Loader(PerProcess):
         """Return whether an item has a higher number than any that the last sweep has seen."""
         return self._highest_swept < math.inf and self._highest_swept < _number(item) < math.inf
 
-    def queue_outgrown(self, item: str, count: int) -> bool:
-        """Queue an item that has used up its room. Return whether a load is due."""
+    def queue_outgrown(self, item: str, count: int, is_early: bool = False) -> bool:
+        """Queue an item that has used up its room, or soon will. Return whether a load is due."""
         with self._lock:
             if count < _MIN_GROWTH * self._outgrown.get(item, 0) or len(self._queue) >= _MAX_QUEUED:
                 return False
             if len(self._outgrown) >= _MAX_QUEUED:
                 self._outgrown.clear()
             self._outgrown[item] = self._queue[item] = count
+            if is_early:
+                self._early.add(item)
             return True
 
     async def step(self, io: Port) -> float | None:
@@ -202,16 +206,19 @@ class Loader(PerProcess):
         with self._lock:
             uncounted = first_batch(self._uncounted)
             batch = first_batch(self._queue)
+            early = [item for item in batch if item in self._early]
         try:
             await self._tombstones.store(io)
             await self._load_counts(io, uncounted)
-            await self._load_likers(io, await self._incomplete(io, batch), scan=scan)
+            incomplete = await self._incomplete(io, [item for item in batch if item not in early])
+            await self._load_likers(io, early + incomplete, scan=scan)
         finally:
             with self._lock:
                 for item in uncounted:
                     self._uncounted.pop(item, None)
                 for item in batch:  # An item that is still not cached must pay for another attempt.
                     self._queue.pop(item, None)
+                    self._early.discard(item)
                     if item in self._charged:
                         self._charged[item] = _Charge(_LOOKUP, self._charged[item].count)
 

@@ -61,7 +61,8 @@ class Shard:
         stall_log: Limits warnings about rejected changes that stay in the journal.
         orphan_log: Limits warnings about changes to items that no longer exist.
         shared_open: Opens the shard once for concurrent callers. If None, each caller opens it.
-        on_outgrown: Each receives an item whose cached likers have used up their room, and its count.
+        on_outgrown: Each receives an item whose cached likers need more room, its count, and whether
+            they are all still cached.
         role: If given, it decides which items a load may flush, except for an ``UrgentLoad``.
         adapter: The store's optional members.
         has_kinds: Whether the store holds reactions.
@@ -82,7 +83,9 @@ class Shard:
     shared_open: Callable[[], Awaitable[ShardEpoch | None]] | None = field(
         default=None, compare=False, repr=False
     )
-    on_outgrown: Sequence[Callable[[str, int], None]] = field(default=(), compare=False, repr=False)
+    on_outgrown: Sequence[Callable[[str, int, bool], None]] = field(
+        default=(), compare=False, repr=False
+    )
     role: Role | None = field(default=None, compare=False, repr=False)
     adapter: StoreAdapter = field(init=False, compare=False, repr=False)
     has_kinds: bool = field(init=False, compare=False, repr=False)
