@@ -207,6 +207,7 @@ class Connection:
     def _read_replies(self, replies: list[Any], count: int, deadline: float) -> None:
         """Append ``count`` replies to ``replies``, which keeps those read before an error."""
         reader = self._reader
+        took_several_reads = False
         while True:
             self._read(deadline)
             while (reply := reader.gets()) is not resp.NOTHING:
@@ -215,10 +216,14 @@ class Connection:
                     if len(replies) == count:
                         if reader.has_data():
                             raise ConnectionError("the server sent an unexpected reply")
+                        if took_several_reads:
+                            # The parser would keep its copy of a large reply until the next one.
+                            self._reader = resp.make_reader()
                         self.used = monotonic()
                         return
             if monotonic() >= deadline:
                 raise TimeoutError
+            took_several_reads = True
 
     def _fail(self, error: BaseException) -> None:
         """Close the connection, and re-raise ``error`` unless it is a network error."""
