@@ -91,6 +91,21 @@ async def test_async_worker_as_a_context_manager(aclient: AsyncClient) -> None:
         await fails()
 
 
+async def test_sync_worker_inside_an_event_loop_names_the_cure(client: Client) -> None:
+    queue = client.jobs("mail")
+
+    @queue.job()
+    def note() -> str:
+        return "noted"
+
+    handle = note.send()
+    with pytest.raises(RuntimeError, match=r"to_thread\(queue.worker\(\).run, burst") as caught:
+        queue.worker().run(burst=True)
+    assert isinstance(caught.value, Refused)
+    await asyncio.to_thread(queue.worker().run, burst=True)
+    assert handle.result() == "noted"
+
+
 def test_sync_worker_as_a_context_manager(client: Client) -> None:
     mail, ended = client.jobs("mail"), threading.Event()
 
