@@ -308,6 +308,16 @@ async def test_an_engine_of_the_other_kind_is_refused(tmp_path: Path) -> None:
     mismatched = create_engine(f"sqlite:///{tmp_path}/app.db")
     with pytest.raises(Refused, match="use SqlLikes"):
         AsyncSqlLikes(mismatched, **tables)
+    async with asynchronous.connect() as connection:
+        for store, value in ((AsyncSqlLikes, connection), (SqlLikes, connection.sync_connection)):
+            with pytest.raises(Refused, match=r"got \w*Connection.* pass the engine.* must commit"):
+                store(value, **tables)
+
+    class Proxy:
+        def __getattr__(self, name: str) -> Any:
+            return getattr(asynchronous, name)
+
+    await AsyncSqlLikes(Proxy(), **tables).create_tables()
     await asynchronous.dispose()
 
 
