@@ -28,6 +28,7 @@ pytest_plugins = [
     "support.flushers",
     "support.garbage",
     "support.network.plugin",
+    "support.open_files",
     "support.shards",
     "support.timeouts",
 ]

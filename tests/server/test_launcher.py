@@ -228,7 +228,7 @@ def test_error_quotes_only_the_latest_start(monkeypatch: pytest.MonkeyPatch, dat
 
 
 def test_full_disk_is_reported(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
-    monkeypatch.setenv("FENCEPOST_SERVER", "/bin/false")
+    monkeypatch.setenv("FENCEPOST_SERVER", shutil.which("false"))
     full = shutil.disk_usage(data.parent)._replace(free=4096)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
     with pytest.raises(Unavailable, match="is full"):
@@ -236,7 +236,7 @@ def test_full_disk_is_reported(monkeypatch: pytest.MonkeyPatch, data: Path) -> N
 
 
 def test_invalid_interpreter_is_an_error(monkeypatch: pytest.MonkeyPatch, data: Path) -> None:
-    for executable in ("/nowhere/python", "/bin/true"):
+    for executable in ("/nowhere/python", shutil.which("true")):
         monkeypatch.setattr(sys, "executable", executable)
         with pytest.raises(Unavailable, match="did not start"):
             start(data)

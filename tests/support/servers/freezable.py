@@ -5,6 +5,7 @@ import contextlib
 import ctypes
 import socket
 import struct
+import sys
 
 import psycopg
 import pytest
@@ -28,6 +29,8 @@ def drop_packets(sock, drop):
 
 
 def _can_drop_packets():
+    if sys.platform != "linux":  # Elsewhere, the option's number can have another meaning.
+        return False
     with socket.socket() as sock, contextlib.suppress(OSError):
         drop_packets(sock, True)
         return True

@@ -10,6 +10,7 @@ import re
 import secrets
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from functools import cached_property
@@ -52,11 +53,11 @@ class PostgresProcess:
         self.home = Path(tempfile.mkdtemp(prefix="fp-", dir="/tmp"))
         self.files = self.home / "d"
         self.log = self.home / "log"
-        # Without syncfs, recovery syncs each file separately, which is slow.
+        # Without syncfs, which only Linux has, recovery syncs each file separately, which is slow.
         self._settings = {
             "max_connections": "200",
             "shared_buffers": "32MB",
-            "recovery_init_sync_method": "syncfs",
+            "recovery_init_sync_method": "syncfs" if sys.platform == "linux" else "fsync",
             **settings,
         }
         self._process: subprocess.Popen[bytes] | None = None
