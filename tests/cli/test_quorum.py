@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from fencepost import Quorum
+from fencepost import ConfigMismatch, Quorum
 from fencepost.cli import main
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
@@ -59,6 +59,22 @@ def test_max_ttl_changes_only_on_request(run: Any, flag: str) -> None:
     assert result.output.count("not voting: set up with max_ttl 30 s") == 3
     assert run("init", "--yes", "--max-ttl", "60", flag).exit_code == 0
     assert run("status", "--max-ttl", "60").exit_code == 0
+
+
+def test_printed_command_changes_the_max_ttl_of_one_namespace(
+    run: Any, servers: list[ServerProcess], namespace: str
+) -> None:
+    urls = [server.url for server in servers]
+    assert run("init", "--yes").exit_code == 0
+    assert run("init", "--yes", "--namespace", "fp").exit_code == 0
+    with Quorum.from_urls(urls, namespace=namespace, max_ttl=60, timeout=30) as quorum:
+        with pytest.raises(ConfigMismatch) as mismatch:
+            quorum.lock("x").acquire(wait=0)
+        printed = str(mismatch.value).split("`")[1]
+        command = printed.replace("NAMESPACE", namespace).replace("URL...", " ".join(urls))
+        assert CliRunner().invoke(main, command.split()[1:], input="y\n").exit_code == 0
+        assert quorum.lock("x").acquire(wait=0).release()
+    assert run("status", "--namespace", "fp").exit_code == 0  # It still has the default max_ttl.
 
 
 def test_init_accepts_a_single_server(run: Any) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shlex
 import sqlite3
 import threading
 import zipfile
@@ -15,6 +16,7 @@ from click.testing import CliRunner
 
 from fencepost import Client, ConfigMismatch, Refused, Unavailable
 from fencepost.cli import backup as cli
+from fencepost.cli import main
 from fencepost.likes import SqlLikes
 from fencepost.server import backup as backup_module
 from fencepost.server import installation, launcher, start
@@ -157,6 +159,10 @@ def test_folder_in_use_is_not_replaced(data, archive, monkeypatch):
 
 
 def test_interrupted_restore_blocks_start_until_it_is_repeated(data, archive, monkeypatch):
+    other = data.parent / "other"  # A command without --data would replace this site's likes.
+    monkeypatch.setenv("FENCEPOST_DATA", str(other))
+    with application(other) as likes:
+        likes.like(1, "neighbour")
     rename = Path.rename
 
     def fail_at_snapshot(path, target):
@@ -168,10 +174,14 @@ def test_interrupted_restore_blocks_start_until_it_is_repeated(data, archive, mo
         patch.setattr(Path, "rename", fail_at_snapshot)
         with pytest.raises(Unavailable):
             restore(archive, data, force=True)
-    with pytest.raises(Refused, match="restore"):
+    with pytest.raises(Refused, match="restore") as refusal:
         start(data / "server")
-    restore(archive, data, force=True)
+    _, *printed = shlex.split(str(refusal.value).split("`")[1])
+    arguments = [str(archive) if word == "ARCHIVE" else word for word in printed]
+    result = CliRunner().invoke(main, arguments)
+    assert result.exit_code == 0, result.output
     assert likers(data) == {"flushed", "pending"}
+    assert likers(other) == {"neighbour"}
 
 
 def test_invalid_backups_change_nothing(data, archive):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from pathlib import Path
 
@@ -76,7 +77,10 @@ def restore(archive: Path, data: Path, force: bool, sql_only: bool) -> None:
     if sql_only:
         echo(f"Only the SQL part was restored. {_LEFT_OUT}")
     if previous is not None:
-        echo(f"The replaced data is in {previous}. Delete it when you no longer need it.")
+        echo(
+            f"The replaced data is in {previous}. "
+            "Deleting it loses the changes that were made after the backup."
+        )
 
 
 def _require_embedded(data: Path) -> None:
@@ -99,8 +103,12 @@ def _require_embedded(data: Path) -> None:
         setting = f"The remembered database {record.database}"
     else:
         return
-    unset = ", or unset the variable to back up only the folder" if setting in os.environ else ""
+    run = "Run"
+    if setting in os.environ:
+        run = "If the folder's service does not use that variable, unset it. Otherwise run"
     raise click.ClickException(
-        f"{setting} points outside the data folder, so this backup would be incomplete. Run "
-        f"`fencepost likes drain` and then your database's backup tool (see docs/operations.md){unset}."
+        f"{setting} points outside the data folder, so this backup would be incomplete. {run} "
+        "`fencepost likes drain --app MODULE:NAME` for each like cache (for campus, `fencepost likes "
+        f"drain --data {shlex.quote(str(data))}`), and then your database's backup tool. That leaves "
+        "out what only Redis holds, such as queued jobs (see docs/operations.md#backup-and-restore)."
     )

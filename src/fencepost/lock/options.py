@@ -166,7 +166,8 @@ def check_within_max_ttl(ttl: float, max_ttl: float) -> None:
     if ttl > max_ttl:
         raise Refused(
             f"ttl must be at most max_ttl ({max_ttl:g} s), got {ttl:g}; "
-            "shorten ttl, or raise max_ttl in every process"
+            "if the lease is renewed, or its work ends within max_ttl, shorten ttl. "
+            "Otherwise raise max_ttl in every process"
         )
 
 

@@ -95,7 +95,7 @@ def _engine(store: object) -> Any:
     engine = sql_engine_of(store)
     if not hasattr(engine, "dialect"):
         raise Refused(
-            f"resharding needs a SQL store or gate, got {type(store).__name__}; drain this cache "
-            "and create one under a new name instead. Nothing was changed"
+            f"resharding needs a SQL store or gate, got {type(store).__name__}; instead, stop "
+            "all writers, drain this cache, and then create one under a new name. Nothing was changed"
         )
     return engine

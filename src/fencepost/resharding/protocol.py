@@ -20,9 +20,10 @@ from fencepost._core import commands
 from fencepost._core.port import Port
 from fencepost._core.script import SERVER, load_script
 from fencepost.errors import ConfigMismatch, Refused
+from fencepost.journal.advice import like_command
 from fencepost.journal.pairing.owner import Owner
 from fencepost.journal.protocol import FORMAT, ensure_open, format_at
-from fencepost.resharding.journals import Journal
+from fencepost.resharding.journals import Journal, LikeJournal
 
 MAX_SHARDS: Final = 999
 SEAL = load_script(__package__, "seal", int)
@@ -77,8 +78,9 @@ async def change(io: Port, journal: Journal, owner: Owner, count: int) -> None:
 
 
 def _not_drained(journal: Journal) -> Refused:
+    name = journal.first.name
+    command = f", or run {like_command('drain', name)}" if isinstance(journal, LikeJournal) else ""
     return Refused(
-        f"{journal.first.name!r} has pending changes; stop its writers and call drain(), or run "
-        "`fencepost likes drain` (in Django, `manage.py fencepost_likes drain`). "
+        f"{name!r} has pending changes; stop its writers, and then call drain(){command}. "
         "The number of shards was not changed"
     )

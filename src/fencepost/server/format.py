@@ -7,6 +7,7 @@ the file has format 1, which is the layout of the first release.
 from __future__ import annotations
 
 import contextlib
+import shlex
 from pathlib import Path
 from typing import Final
 
@@ -26,9 +27,13 @@ def check_format(folder: Path) -> None:
     """
     try:
         if (folder / RESTORE_MARKER).exists():
+            # A restore of a service's folder also marks the server's folder inside it.
+            is_inside = folder.name == "server" and (folder.parent / RESTORE_MARKER).exists()
+            data = folder.parent if is_inside else folder
             raise Refused(
-                f"a restore into {folder} has not finished; if it was interrupted, repeat "
-                "`fencepost restore --force`"
+                f"a restore into {data} has not finished; if it was interrupted, repeat it with "
+                f"`fencepost restore ARCHIVE --data {shlex.quote(str(data.absolute()))} --force`, "
+                "which moves the folder's current data to a subfolder"
             )
         version = (folder / "format").read_text(errors="replace").strip()
     except (FileNotFoundError, NotADirectoryError):

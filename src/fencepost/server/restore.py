@@ -75,7 +75,11 @@ def restore(
                 tempfile.TemporaryDirectory(prefix=".restore-", dir=data) as staging,
             ):
                 if _existing_data(data, folder, names) and not force:
-                    raise Refused(f"{data} already contains data; pass --force to replace it")
+                    raise Refused(
+                        f"{data} already contains data; if you meant another folder, pass --data. "
+                        "Otherwise pass --force, which moves that data to a subfolder, so the "
+                        "service loses all changes since the backup"
+                    )
                 for name in set(names).difference(_SNAPSHOT_NAMES if sql_only else ()):
                     path = Path(source.extract(name, staging))
                     path.chmod(0o600)

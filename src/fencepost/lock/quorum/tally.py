@@ -123,10 +123,7 @@ def acquire_error(
     servers, majority = len(replies), requests.majority
     for reply in replies:
         if isinstance(reply, Mismatch):
-            return ConfigMismatch(
-                f"a server was set up with max_ttl {reply.max_ttl_ms / 1000:g} s, but this client "
-                f"uses {requests.max_ttl:g} s; use the same value in every process"
-            )
+            return _mismatch_error(reply.max_ttl_ms / 1000, requests.max_ttl)
         if isinstance(reply, InfoDenied):
             return Refused("a server forbids INFO, so its restarts cannot be detected; allow +info")
         if isinstance(reply, ClientClosed):
@@ -156,6 +153,15 @@ def acquire_error(
             f"{_quarantine_end(requests, replies, voting)} because they are new or have restarted"
         )
     return no_majority(f"{failed}: {voting} of {servers} servers replied", majority, replies)
+
+
+def _mismatch_error(stored: float, own: float) -> ConfigMismatch:
+    return ConfigMismatch(
+        f"a server was set up with max_ttl {stored:g} s, but this client uses {own:g} s; unless you "
+        f"mean to change it, pass max_ttl={stored:g}. To change it, stop all holders, or a lock can "
+        f"get a second one. Then run `fencepost quorum init --force --max-ttl {own:g} "
+        "--namespace NAMESPACE URL...`, and use the new value in every process"
+    )
 
 
 def _quarantine_end(requests: QuorumRequests, replies: Replies, voting: int) -> str:
