@@ -377,7 +377,7 @@ class AsyncWriteBehind(WriteBehindBase[T]):
         Processes of the former database get ``ConfigMismatch`` from then on. If the call is
         interrupted, repeat it.
         """
-        await self._owner.adopt(self._io)
+        await self._owner.adopt(self._io, self._loss_log)
 
     async def drain(self, within: Duration = 10.0) -> int:
         """Flush until no value is unsaved or ``within`` has passed, and return how many remain."""
@@ -476,7 +476,7 @@ class WriteBehind(WriteBehindBase[T]):
         Processes of the former database get ``ConfigMismatch`` from then on. If the call is
         interrupted, repeat it.
         """
-        run_sync(self._owner.adopt(self._io))
+        run_sync(self._owner.adopt(self._io, self._loss_log))
 
     def drain(self, within: Duration = 10.0) -> int:
         """Flush until no value is unsaved or ``within`` has passed, and return how many remain."""
