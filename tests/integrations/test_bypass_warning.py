@@ -83,7 +83,7 @@ def test_warning_names_the_changes_once(engine, cache, caplog, monkeypatch, name
         assert not cache.entry(1, lambda: session.scalar(COUNT), session=session).published
     (message,) = explanations(caplog)
     assert f"({named})" in message
-    assert message.endswith("commit before the reads, or make the change after them")
+    assert message.endswith("do not depend on the change, make the change after them")
     assert "secret" not in message
 
 

@@ -131,14 +131,14 @@ def test_defaults_are_chosen_before_any_cache_exists(server_url: str) -> None:
         early.init_app(app)
         assert cache.options.retry_invalidations
         assert late.cache("pages").options.retry_invalidations
-    with FlaskClient() as client, pytest.raises(Refused, match="pass defaults= to FlaskClient"):
+    with FlaskClient() as client, pytest.raises(Refused, match="pass defaults="):
         client.init_app(app)
 
 
 @pytest.mark.parametrize(("given", "configured"), [("0.8", "1.0"), ("1.0", "0.8")])
 def test_both_names_of_the_defaults_match(server_url, given, configured):
     with FlaskClient(defaults=given) as client:
-        with pytest.raises(Refused, match="pass defaults= to FlaskClient"):
+        with pytest.raises(Refused, match="pass defaults="):
             client.init_app(application(server_url, FENCEPOST_DEFAULTS="0.5"))
         client.init_app(application(server_url, FENCEPOST_DEFAULTS=configured))
         assert client.command("PING") == b"PONG"

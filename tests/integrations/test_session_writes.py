@@ -360,7 +360,7 @@ async def test_row_from_a_task_whose_context_is_still_referenced(cache, session)
 def test_transaction_that_began_before_the_listeners_is_reported(cache, session, caplog):
     del by_connection[session.connection()]
     cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    assert "commit inside save" in caplog.text
+    assert "call invalidate() after your commit" in caplog.text
 
 
 def test_session_of_a_concurrent_request_is_left_alone(cache, session):
@@ -509,7 +509,7 @@ def test_end_that_cannot_be_seen_is_reported_once(cache, engine, caplog, place):
     for _ in range(2):
         place(engine, lambda user: cache.write_around(1, lambda: user.execute(CHANGE).rowcount))
     [message] = [each.getMessage() for each in caplog.records if each.name.startswith("fencepost")]
-    assert "commit inside save" in message
+    assert "call invalidate() after your commit" in message
 
 
 def test_failure_at_the_end_does_not_change_the_commit(cache, engine, session, monkeypatch, caplog):

@@ -353,7 +353,10 @@ def gate_of(key: str) -> str:
     if start >= 0 and key.find("}", start + 1) > start + 1:
         return f"{key}:fence"
     if "}" in key:
-        raise Refused(f"the key {key!r} has a '}}' outside a hash tag; add a hash tag to it")
+        raise Refused(
+            f"the key {key!r} has a '}}' outside a hash tag; "
+            "add a hash tag wherever it is used, and move any stored value to that new key"
+        )
     return f"{{{key}}}:fence"
 
 

@@ -170,6 +170,7 @@ class Pacer:
             self._has_warned = True
             logger_of(self._shards[0]).warning(
                 "writes %r: the backlog is nearly full and no flusher makes room, so save_many runs "
-                "during the writer's transaction. Run flusher() in some process, or commit more often",
+                "during the writer's transaction. Keep a `with writer.flusher():` block open in "
+                "some process",
                 self._shards[0].name,
             )

@@ -65,7 +65,10 @@ def top(target: Target, limit: int, once: bool, every: float, server: bool) -> N
 
 def _summary(merged: Merged, namespace: str) -> str:
     if not merged.processes:
-        return f"no process reports to namespace {namespace!r}; call client.hotkeys.start()"
+        return (
+            f"no process reports to namespace {namespace!r}; if the application uses another, pass "
+            "--namespace. Otherwise call client.hotkeys.start() in its processes"
+        )
     if not merged.keys:
         return f"no recent calls in namespace {namespace!r}"
     return f"reporting processes: {merged.processes}"

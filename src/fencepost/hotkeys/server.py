@@ -60,7 +60,8 @@ async def server_top(
 def _unsupported(reason: object) -> Refused:
     return Refused(
         f"the server offers no HOTKEYS command and no LFU counters ({reason}); "
-        "use top(), which counts in the clients"
+        "call hotkeys.start() in the application's processes, and then use top(), "
+        "or `fencepost top` without --server"
     )
 
 

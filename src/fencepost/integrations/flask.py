@@ -148,5 +148,6 @@ class FlaskClient(Client):
 def _mismatch(option: str, configured: object, own: object) -> Refused:
     return Refused(
         f"FENCEPOST_{option.upper()} is {configured!r}, but the client was created with the "
-        f"{option} {own!r}; pass {option}= to FlaskClient()"
+        f"{option} {own!r}; if the site has been running with {own!r}, remove the setting. "
+        f"Otherwise pass {option}={configured!r} to FlaskClient()"
     )

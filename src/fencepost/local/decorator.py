@@ -260,7 +260,8 @@ class CallKeys:
             hash(arguments)
         except TypeError as error:
             raise TypeError(
-                f"{error}; give cached() a key= function that returns a hashable key"
+                f"{error}; give cached() a key= function that returns a hashable key, with the "
+                "contents of each argument that affects the result"
             ) from None
         details = _details(arguments)
         if details is None and form is None:

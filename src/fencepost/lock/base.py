@@ -304,5 +304,5 @@ def _encode(value: object) -> str:
     except Refused as error:
         raise Refused(
             f"a {type(value).__qualname__} cannot be part of a lock name; "
-            "pass its id, or build the name in a with block"
+            "make its primary key a parameter and name that, or build the name in a with block"
         ) from error

@@ -56,8 +56,8 @@ class _Lock(LockBase[L]):
 
     def _check_nesting(self, held: list[LeaseState]) -> None:
         raise Refused(
-            f"the caller already holds lock {self.name!r} and would wait for itself; pass "
-            "reentrant=True to nest blocks, and use AsyncClient in coroutines"
+            f"the caller already holds lock {self.name!r} and would wait for itself; if coroutines "
+            "use a sync Client, give them AsyncClient. Otherwise pass reentrant=True to nest blocks"
         )
 
 

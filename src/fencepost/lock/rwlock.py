@@ -16,7 +16,9 @@ from fencepost.lock.scripts import Holder
 from fencepost.lock.shared import SharedTarget, read_target, write_target
 
 _NESTING_ERRORS: Final = {
-    ("read", "write"): "two readers that upgrade would deadlock; release the read lock first",
+    ("read", "write"): (
+        "two readers that upgrade would deadlock; hold one write lock for the read and the write"
+    ),
     ("read", "read"): "a writer that arrived in between would cause a deadlock; reuse the lease",
     ("write", "read"): "the write lock already allows reading",
     ("write", "write"): "the caller would wait for itself",

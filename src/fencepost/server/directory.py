@@ -74,7 +74,11 @@ def ensure_private(path: Path, *, forbidden_mode: int = 0o022) -> None:
         raise Refused(f"{path} belongs to uid {info.st_uid}, but this is uid {os.geteuid()}")
     if info.st_mode & forbidden_mode:
         mode = stat.S_IMODE(info.st_mode)
-        raise Refused(f"{path} is accessible to other users (mode {mode:04o}); run chmod 700 on it")
+        raise Refused(
+            f"{path} is accessible to other users (mode {mode:04o}); if only fencepost uses it, "
+            "run chmod 700 on it. Otherwise give fencepost a folder of its own, and move any "
+            "files of fencepost there"
+        )
 
 
 def socket_for(data: Path) -> Path:

@@ -62,8 +62,9 @@ def read(folder: Path) -> Installation:
         return Installation()
     except (OSError, ValueError) as error:
         raise Refused(
-            f"cannot read {folder / RECORD}: {error}. Correct the file, or delete it and start the "
-            "service once with all of its options"
+            f"cannot read {folder / RECORD}: {error}. Correct the file or its permissions. If you "
+            "delete it, the folder forgets its database, server, namespace and fsync policy, so "
+            "start the service once with all of its options"
         ) from error
 
 

@@ -95,7 +95,8 @@ class ScratchServer:
             # Count the keys of every database, because FLUSHALL deletes them all.
             if key_count := sum(map(int, re.findall(rb"keys=(\d+)", keyspace))):
                 raise Refused(
-                    f"{self.url} holds {key_count} keys, an exploration would delete them; give an empty server"
+                    f"{self.url} holds {key_count} keys, and an exploration would delete them; "
+                    "start a separate, empty server for it"
                 )
             self._may_be_emptied = True
             return

@@ -26,6 +26,7 @@ PARENT_VARIABLE: Final = "_FENCEPOST_TEST_PARENT"
 """The prefix that a parallel worker extends, so that its parent deletes the keys that it leaves."""
 _CALL_TIMEOUT: Final = 60.0
 _RECONNECT_TIMEOUT: Final = 1.0
+_UNSET: Final = "unset the variable to get a temporary server"
 _PAGE_SIZE: Final = 1000
 _HARMLESS: Final = frozenset({
     "AUTH", "CLIENT SETINFO", "CLIENT SETNAME", "CONFIG GET", "DBSIZE", "DISCARD", "ECHO", "EXEC",
@@ -93,7 +94,8 @@ class SharedServer:
             if self.prefix not in key:
                 raise Refused(
                     f"the key {key!r} could hold other data on the server of {VARIABLE}; "
-                    "start it with the client's namespace, or unset the variable"
+                    f"{_UNSET}. If only tests use the key, you can instead start it with the "
+                    "client's namespace"
                 )
 
     def check_command(self, words: Sequence[Argument]) -> None:
@@ -112,7 +114,7 @@ class SharedServer:
         if not keys:
             raise Refused(
                 f"{name} names no keys, so it could change other data on the server of {VARIABLE}; "
-                "remove the command, or unset the variable"
+                f"{_UNSET}. If only tests send the command, you can instead remove it"
             )
         self.check_keys(keys)
 

@@ -92,8 +92,8 @@ def url_text(url: object) -> str:
     if hasattr(url, "scheme"):
         return str(url)
     raise Refused(
-        f"the server URL must be a str or a DSN, got {type(url).__name__}; "
-        "use .embedded() to run without a server"
+        f"the server URL must be a str or a DSN, got {type(url).__name__}; check the setting "
+        "that supplies it. If all processes run on one host, .embedded() needs no server"
     )
 
 

@@ -18,7 +18,8 @@ EvictionCheck = Literal["warn", "strict", "off"]
 
 SAFE_POLICY: Final = "noeviction"
 FIX: Final = (
-    "set maxmemory-policy to noeviction, and move caches to another server if they need eviction"
+    "first move any cache that needs eviction to another server, "
+    "and then set maxmemory-policy to noeviction"
 )
 
 _VOLATILE_RISKS: Final = {
@@ -92,8 +93,8 @@ class EvictionGuard:
         else:
             message = (
                 f"{server} does not report its maxmemory-policy, which must not be allkeys-* for "
-                "anything other than a plain cache. "
-                "Verify that with your provider, then pass eviction_check='off'"
+                "anything other than a plain cache. If your provider confirms that it is not, pass "
+                "eviction_check='off', which turns off this client's eviction warnings"
             )
         if self._mode == "strict":
             raise Refused(f"{message}. Nothing was sent, because eviction_check is 'strict'")

@@ -36,15 +36,17 @@ def unreachable(address: str, error: Exception) -> Unavailable:
         return Denied(
             f"the certificate of {address} is not trusted: {error}. Nothing was sent. "
             "For a private CA, add ssl_ca_certs=/path/to/ca.pem to the URL's query. If the "
-            "certificate names another host, connect to that name or add ssl_check_hostname=false. "
-            "If the provider has self-signed certificates and no CA file, as Heroku does, add "
-            "ssl_cert_reqs=none. Traffic is then still encrypted, but anyone who can intercept it "
-            "can pose as the server and read the password"
+            "certificate names another host, connect to that name, or else add "
+            "ssl_check_hostname=false. If the provider has self-signed certificates and no CA file, "
+            "as Heroku does, add ssl_cert_reqs=none. With either of these two options, traffic is "
+            "still encrypted, but anyone who can intercept it can pose as the server and read the "
+            "password"
         )
     if isinstance(error, ssl.SSLError):
         return Unavailable(
-            f"the TLS handshake with {address} failed: {error}. Nothing was sent. Use redis:// "
-            "for a port without TLS, or ssl_certfile and ssl_keyfile for a client certificate"
+            f"the TLS handshake with {address} failed: {error}. Nothing was sent. If the server "
+            "needs a client certificate, add ssl_certfile and ssl_keyfile. If the port has no TLS, "
+            "use its TLS port, or redis://, which sends the password and all data unencrypted"
         )
     reason = str(error) or "timed out"  # asyncio's TimeoutError has no message.
     return Unavailable(f"no server answers at {address}: {reason}. Nothing was sent")

@@ -72,7 +72,10 @@ async def handshake(address: Address, send: Pipeline) -> ServerInfo:
     await _configure_connection(address, send)
     info = await _read_info(address, send)
     if not address.any_role and _is_replica(hello | info):
-        raise Unavailable(f"{address} is a replica. Nothing was sent; use the URL of the primary")
+        raise Unavailable(
+            f"{address} is a replica. Nothing was sent; if Sentinel manages it, use a "
+            "redis+sentinel:// URL. Otherwise use the URL of the primary"
+        )
     if not address.node and "cluster" in (info.get("redis_mode"), info.get("server_mode")):
         warn_once(f"{address} is a cluster node with only some keys; use a redis+cluster:// URL")
     health_check = PING

@@ -104,7 +104,8 @@ class _Barrier:
             elif isinstance(reply := await request(pack(("WAIT", 0, 1))), ServerError | Denied):
                 raise Refused(
                     "waiting for replicas cannot succeed, because the server rejects WAIT: "
-                    f"{reply}. Use another durability level. Nothing was changed"
+                    f"{reply}. Use a server that allows it. With another durability level, a "
+                    "failover can lose acknowledged changes. Nothing was changed"
                 )
         except OutcomeUnknown as error:
             raise Unavailable(f"the server did not answer; nothing was changed: {error}") from error

@@ -96,8 +96,9 @@ def error_of(text: str) -> Exception:
         return AskRedirect(text)
     if code == "CROSSSLOT":
         return Refused(
-            f"{text}. In a cluster, the keys of a call must share a slot. Use a common "
-            "hash tag, as in {tag}:a and {tag}:b, or one call per key. Nothing was applied"
+            f"{text}. In a cluster, the keys of a call must share a slot. If the call need not "
+            "be atomic, make one call per key. Otherwise move the values to keys with a common "
+            "hash tag, as in {tag}:a and {tag}:b. Nothing was applied"
         )
     if code in _NOT_READY:
         return NotReady(text)

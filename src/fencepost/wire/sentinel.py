@@ -261,7 +261,8 @@ class Sentinels(Discovery):
         if not isinstance(reply, list):
             busy = "max number of clients" in str(reply)
             code = reply.code if isinstance(reply, ServerError) else "an unexpected reply"
-            raise (Unavailable if busy else Denied)(f"SENTINEL MASTERS failed with {code}")
+            advice = ", so add sentinel_password= to the URL's query" if code == "NOAUTH" else ""
+            raise (Unavailable if busy else Denied)(f"SENTINEL MASTERS failed with {code}{advice}")
         for state in map(as_dict, reply):
             if state.get("name") == self.service:
                 return state
@@ -362,6 +363,7 @@ class _SwitchSubscriber(PushConnection):
             self._on_switch(message[2].decode())
         elif isinstance(message, ServerError):
             warn_once(
-                f"sentinel {connection.server} answered {message.code} to the subscription; allow "
-                "PING and SUBSCRIBE +switch-master, or failovers will be detected late"
+                f"sentinel {connection.server} answered {message.code} to the subscription; add "
+                "`+ping +subscribe &+switch-master` to its user's ACL, or failovers will be "
+                "detected late"
             )

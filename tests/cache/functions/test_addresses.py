@@ -57,9 +57,18 @@ def test_key_does_not_show_a_password(url):
     assert "hunter2" not in encode_argument(pydantic.PostgresDsn(url))
 
 
-def test_secret_is_refused_with_the_condition_before_the_advice():
-    with pytest.raises(Refused, match="key; if it does not affect the result, pass a key template"):
+def test_refusal_of_a_secret_advises_a_hash():
+    with pytest.raises(Refused, match=r"result, pass a key function .* hash of get_secret_value"):
         encode_argument(pydantic.SecretStr("hunter2"))
+
+
+@pytest.mark.parametrize("module", ["httpx", "starlette.datastructures"])
+def test_refusal_of_another_url_advises_its_text_which_has_every_part(module):
+    url_class = pytest.importorskip(module).URL
+    text = "https://user:hunter2@example.org/a?b=1#c"
+    with pytest.raises(Refused, match=r"no password or token, call with str\(url\)"):
+        encode_argument(url_class(text))
+    assert str(url_class(text)) == text
 
 
 @pytest.mark.parametrize(

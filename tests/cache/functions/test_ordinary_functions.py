@@ -37,9 +37,12 @@ def test_function_without_an_annotation_keeps_its_types(server_url, namespace):
 
 
 @original_defaults
-def test_warning_without_the_defaults_names_them(client, caplog):
+def test_warning_without_the_defaults_names_an_option_that_keeps_types(client, caplog):
     assert miss_and_hit(client.cache("c"), Decimal("1.50")) == ("1.50", "1.50")
-    assert 'defaults="1.0"' in caplog.text
+    assert "keep_types=True" in caplog.text
+    assert (
+        miss_and_hit(client.cache("d", keep_types=True), Decimal("1.50")) == (Decimal("1.5"),) * 2
+    )
 
 
 @pytest.mark.parametrize("annotation", [float, object, None])

@@ -30,6 +30,7 @@ from fencepost.errors import Refused
 _NEEDS_ESCAPE: Final = re.compile(r"[^A-Za-z0-9_.]")
 _SEPARATORS: Final = ":/|,;= "
 _TOO_DEEP: Final = "an argument is nested too deeply to be part of a key"
+_PRINTABLE_URLS: Final = ("httpx.URL", "starlette.datastructures.URL")  # str() hides no part.
 _UNORDERED_EQUALITY: Final[tuple[object, ...]] = (
     dict.__eq__,
     Mapping.__eq__,
@@ -134,9 +135,9 @@ def _encoder(*, addresses: bool) -> Callable[[Any], str]:
         if addresses and (address := address_text(value)) is not None:
             return f"!{_escape(address)}"
         raise Refused(
-            f"a {kind.__qualname__} cannot be part of a key; if it does not affect the result, "
-            "pass a key template that leaves it out. Otherwise pass a key function that uses its "
-            "id, or define __cache_key__() on its class"
+            f"a {kind.__qualname__} cannot be part of a key; if the argument affects the result"
+            f"{_remedy(kind)}. If the argument has no effect on the result, pass a key template "
+            "that names all other arguments"
         )
 
     return encode
@@ -144,6 +145,22 @@ def _encoder(*, addresses: bool) -> Callable[[Any], str]:
 
 _encode: Final = _encoder(addresses=True)
 _encode_without_addresses: Final = _encoder(addresses=False)
+
+
+def _remedy(kind: type) -> str:
+    """Return how a refused argument can enter a key, without putting a secret in the logs."""
+    hashed = "pass a key function that returns its own prefix and a SHA-256 hash of"
+    if hasattr(kind, "get_secret_value"):
+        return f", {hashed} get_secret_value() and the other arguments"
+    if _class_name(kind) in _PRINTABLE_URLS:
+        return (
+            " and holds no password or token, call with str(url). Keys appear in logs, so for a "
+            f"secret URL, {hashed} str(url) and the other arguments"
+        )
+    return (
+        ", define __cache_key__() on its class, "
+        "or call with its primary key or its contents as plain values"
+    )
 
 
 def _ordered_pairs(mapping: Any) -> list[Any] | None:
@@ -247,8 +264,9 @@ class KeyTemplate:
                 continue
             if spec or conversion or name not in self._signature.parameters:
                 raise Refused(
-                    f"{subject} has the invalid field {{{name}}}; a field must be the bare name of "
-                    f"a parameter: {', '.join(self._signature.parameters)}"
+                    f"{subject} has the invalid field {{{name}}}; to use an attribute, make it a "
+                    "parameter of its own instead of naming the whole object. A field must be the "
+                    f"bare name of a parameter: {', '.join(self._signature.parameters)}"
                 )
             if self.fields and not set(_SEPARATORS) & set(self.literals[-1]):
                 raise Refused(

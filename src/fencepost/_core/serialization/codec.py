@@ -63,9 +63,7 @@ _ADVICE: Final = "convert it, or declare the full type with type= or a return an
 _LOADER_ADVICE: Final = (
     "convert it, or pass its full type as type= to the cache; type=object keeps standard types"
 )
-_FUNCTION_ADVICE: Final = (
-    'add a return annotation, or pass keep_types=True to the cache or defaults="1.0" to the client'
-)
+_FUNCTION_ADVICE: Final = "add a return annotation, or pass keep_types=True to the cache"
 _PICKLE_ADVICE: Final = 'to store any object, pass codec=Codec(format="pickle", secret=...)'
 _WITHOUT_ROW_TABLE: Final = 0x92  # The first byte of a msgpack array of two elements.
 _SCALAR_BASES: Final = tuple(SCALAR_BASES)
@@ -404,7 +402,7 @@ class Codec(Generic[T]):
             problem = "is not of the type given"
         subject = f"{self._losses.subject} ({type(value).__name__})"
         needs_type = self._type is Any and isinstance(error, TypeError)
-        advice = f"; {self._losses.advice}" if needs_type else ""
+        advice = f"; for standard types and SQL rows, {self._losses.advice}" if needs_type else ""
         if problem == "cannot be stored" or self._from_annotation:
             advice += f"; {_PICKLE_ADVICE}"
         raise Refused(f"{subject} {problem}: {error}{advice}") from error

@@ -208,7 +208,10 @@ class FunctionKeys:
             function, self.parameters, captures=not complete, default_key=key is None
         )
         if complete and key is None and self.identity.name.endswith("<lambda>"):
-            raise Refused("a lambda has no name for its key; pass a key with complete_key=True")
+            raise Refused(
+                "a lambda has no name for its key; define the function with def, or pass a key "
+                "with its own prefix and every value that affects the result"
+            )
         needed = self.parameters
         if callable(key):
             needed = _used_parameters(self.signature, key, keywords=True)
@@ -252,8 +255,10 @@ class FunctionKeys:
             self.private, self._suffix = True, f"#{secrets.token_hex(8)}"
             self._registry.warn_once(
                 f"{identity.name} was decorated again with different captured objects, so its results "
-                "are not shared with other instances and processes; pass complete_key=True if they "
-                "do not affect the result, or else a key template, or define __cache_key__() on the captured objects"
+                "are not shared with other instances and processes; make each captured value that "
+                "affects the result an argument, and then pass complete_key=True, which ignores all "
+                "that the function captures. For objects of your own classes, you can instead "
+                "define __cache_key__()"
             )
         elif identity.digest != first.digest or identity.is_interactive:
             self._suffix = f"#{identity.digest}"
@@ -305,7 +310,8 @@ class FunctionKeys:
     def _left_out(self, name: str) -> Refused:
         return Refused(
             f"the key template names no parameter of {self.identity.name}, so all calls would share "
-            f"one result; add {{{name}}}, or pass complete_key=True if it does not affect the result"
+            f"one result; add {{{name}}} and every other parameter that affects the result. If none "
+            "does, pass complete_key=True, which also ignores all that the function captures"
         )
 
     def _use_function(self, key_function: KeyOf) -> None:
@@ -323,8 +329,9 @@ class FunctionKeys:
                 return True
         self._registry.warn_once(
             f"{identity.name} is not cached, because its keys collide with those of a different "
-            f"{owner.name}; add the function's name and the values it captures to its key, or "
-            "pass complete_key=True if the captured values do not affect the result"
+            f"{owner.name}; add the function's name and each captured value that affects the "
+            "result to its key. If it also captures others, then pass complete_key=True, which "
+            "ignores all that the function captures"
         )
         return False
 
@@ -391,8 +398,8 @@ def with_all_arguments(signature: CallSignature, callback: Callable[..., R]) -> 
     except TypeError as error:
         raise Refused(
             f"a key, tags or session function receives all arguments of {signature.name}"
-            f"{signature.signature}, but {callback!r} does not take them: {error}; add *_ to ignore "
-            "the rest"
+            f"{signature.signature}, but {callback!r} does not take them: {error}; give it the "
+            "same parameters. A key must use each one that affects the result"
         ) from None
 
     def call(*args: Any, **kwargs: Any) -> R:

@@ -43,6 +43,10 @@ _COUNTERS: Final = (
     *("release_failed", "ends_lost"),
 )
 _NOT_STORED: Final = "cache %r did not store %r, because %s"
+STALE_ADVICE: Final = (
+    "if this value may be served after its TTL, return Loaded(value, stale=...) from its loader. "
+    "If all values of the cache may, pass stale to client.cache()"
+)
 _ADVICE: Final = {
     "request_state": "its session already held one of its rows, with attributes or relationships "
     "that may belong to that request; read the cache before you load the row in another way",
@@ -101,7 +105,7 @@ class CacheRecorder:
         """Warn once about a read that asks for a longer stale period than its entry has."""
         message = (
             "cache %r: stale=%g has no effect on %r, because a call or function can only shorten "
-            "the entry's stale period of %g s; pass stale to client.cache()"
+            f"the entry's stale period of %g s; {STALE_ADVICE}"
         )
         self.warn_once(message, cache, asked, key, stale)
 

@@ -202,7 +202,10 @@ async def _dead_letter(
     if isinstance(reply, Aside):
         _log_rejection(io, shard, key, "is a dead letter; see dead_letters()", reason)
     elif isinstance(reply, Full):
-        failure = f"max_dead_letters is reached, so replay or discard some. {reason}"
+        failure = (
+            "max_dead_letters is reached, so remove their cause and replay them. "
+            f"Discarding them loses their values. {reason}"
+        )
         _log_rejection(io, shard, key, "stays in the journal", failure)
         await record_stall(io, shard.keys, failure, rejected=True)
     if isinstance(reply, Aside | Full):

@@ -24,6 +24,7 @@ from fencepost.cache.entry import Loaded, Missing, NotModified, Status
 from fencepost.cache.format import NO_PAYLOAD, Header, Payload, StoredEntry, encode, revision_text
 from fencepost.cache.options import negative_ttl_for, option_needing_stale
 from fencepost.cache.protocol.context import (
+    STALE_ADVICE,
     TAG_EPOCH,
     UNREACHABLE,
     CacheContext,
@@ -55,7 +56,8 @@ _NO_ROWS: Final = contextlib.nullcontext()
 _private_reason: Final = attrgetter("private")
 _LEFT_CONNECTION: Final = (
     "cache %r: the load of %r left a database connection checked out, which can empty the pool; "
-    "pass a scoped session as session=, or close the loader's own session or connection"
+    "if the loader uses a scoped session, pass it as session=. If it opens its own session or "
+    "connection, close that"
 )
 
 
@@ -418,10 +420,7 @@ def _warn_about_options(
     if read.stale is not None and read.stale > options.stale:
         ctx.recorder.warn_longer_stale(ctx.name, key, read.stale, options.stale)
     if not options.stale and (name := option_needing_stale(options)):
-        message = (
-            "cache %r: %s has no effect on %r, which has no stale period; "
-            "pass stale to client.cache()"
-        )
+        message = f"cache %r: %s has no effect on %r, which has no stale period; {STALE_ADVICE}"
         ctx.recorder.warn_once(message, ctx.name, name, key)
 
 

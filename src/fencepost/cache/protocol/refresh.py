@@ -68,6 +68,7 @@ from fencepost.errors import FencepostError, Overloaded, RefreshRejected, Refuse
 
 POLL_BACKOFF: Final = Backoff(0.005, 0.2)
 POLLS_BEFORE_SUBSCRIBING: Final = 2
+WAIT_ADVICE: Final = "if loads take that long, increase load_timeout, and also wait if it is set"
 """A load that finishes within a few polls is not worth a subscription."""
 RECHECK: Final = 1.0
 """Seconds between the polls of a subscribed waiter, in case a notification is lost."""
@@ -517,7 +518,7 @@ async def after_timeout(
         if stale is None:
             error = WaitTimeout(
                 f"timed out after {options.max_wait:g} s waiting for another caller to load {key!r}; "
-                "increase wait or use on_timeout='load'"
+                f"{WAIT_ADVICE}"
             )
             # Callers that arrived later keep waiting.
             error.as_of = io.now() - options.max_wait / 2

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-COMMIT_FIRST: Final = "commit before the reads, or make the change after them"
+READ_FIRST: Final = "if the reads do not depend on the change, make the change after them"
 _MAX_NAMED: Final = 3
 _WRITE: Final = re.compile(
     r"""(?: \s | --[^\n]*\n | /\*.*?\*/ )*+
@@ -26,7 +26,7 @@ def name_write(sql: str) -> str:
     return f"a statement that starts with {match['command'].upper()}"
 
 
-def explanation(changes: Iterable[str] = (), advice: str = COMMIT_FIRST) -> str:
+def explanation(changes: Iterable[str] = (), advice: str = READ_FIRST) -> str:
     """Return the cause and the remedy for a warning, with the first few of ``changes``."""
     names = [*dict.fromkeys(filter(None, changes))][:_MAX_NAMED]
     named = f" ({', '.join(names)})" if names else ""

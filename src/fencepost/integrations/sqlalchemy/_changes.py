@@ -342,9 +342,10 @@ def _check_deletion(tracker: Tracker, statement: Delete, context: Any, cursor: A
 def _warn_about_user(name: str, has_base_class: bool) -> None:
     log.warning(
         "likes %r: a statement deletes likes by their user, and counts, pages and on_flush miss "
-        "that. To delete an account, call forget_user() before that transaction. %sCall repair() "
-        "to correct the counts. If they include pruned or imported likes, repair() erases those, so "
-        "give the store keep_totals=True instead. After pruning, only call invalidate_all()",
+        "that. To delete an account, call forget_user() before that transaction. %sIf the "
+        "statement prunes old likes, or the counts include pruned or imported ones, give the store "
+        "keep_totals=True, and then call invalidate_all(). Otherwise call repair(), which erases "
+        "any part of a count that has no rows",
         name,
         f"{BASE_CLASS_ADVICE}. " if has_base_class else "",
     )

@@ -213,10 +213,10 @@ def test_warning_names_the_table_and_its_advice_fills_the_cache(database, reader
     assert len(messages) == 3  # Django's cache, and the native cache of each API.
     for message in messages:
         assert f"(the table {Member._meta.db_table})" in message
-        assert message.endswith("after them with transaction.on_commit()")
+        assert message.endswith("make the change after them")
     with transaction.atomic():
-        transaction.on_commit(Member.objects.create)
         assert {read() for read in readers} == {1}
+        Member.objects.create()
     assert ({read() for read in readers}, count()) == ({1}, 2)
 
 

@@ -22,7 +22,7 @@ def explain(transactions: Iterable[Transaction], session: Session | None = None)
     if session is not None:
         with contextlib.suppress(RuntimeError):  # Another thread is changing the session.
             names += _unflushed(session)
-    advice = uncommitted.COMMIT_FIRST
+    advice = uncommitted.READ_FIRST
     for transaction in transactions:
         if transaction.first_write:
             names.append(uncommitted.name_write(transaction.first_write))

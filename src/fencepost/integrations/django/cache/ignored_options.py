@@ -16,7 +16,10 @@ from fencepost.wire.url import Url, split_url
 
 _IN_LOCATION: Final = "remove the option, and put the value that you want in LOCATION"
 _EFFECTS: Final = {
-    "db": f"selects another database than with django-redis or RedisCache; {_IN_LOCATION}",
+    "db": (
+        "selects another database than with django-redis or RedisCache; remove the option, and put "
+        "the number of the database that has the site's data in LOCATION"
+    ),
     "ssl": f"turns on TLS, which django-redis did not; {_IN_LOCATION}",
     "ssl_cert_reqs": f"relaxes the check of certificates, which django-redis did not; {_IN_LOCATION}",
     "username": f"overrides the URL's, unlike with django-redis or RedisCache; {_IN_LOCATION}",

@@ -38,8 +38,9 @@ async def make_keys(cache: BaseCache, make: Callable[[], T]) -> T:
         # The loop's keys are those of no tenant, which all would share.
         if outlived_request(error):
             error.add_note(
-                "The cache's KEY_FUNCTION needs the tenant of a request that has ended. Select the "
-                "tenant in this task, or set thread_local_keys to False if keys have no tenant."
+                "The cache's KEY_FUNCTION needs the tenant of a request that has ended. If keys have "
+                "a tenant, select it in this task. Otherwise set thread_local_keys to False, which "
+                "stops looking for one in the request's thread."
             )
         raise
 

@@ -288,7 +288,8 @@ class TransitionCache(BaseCache):
 def _no_room(problem: str, free: float) -> Refused:
     return Refused(
         f"the copy {problem}, but the new cache's server has only {max(free, 0) / 2**20:.1f} MB to "
-        "spare; raise maxmemory, delete old entries that you can do without, or use another server"
+        "spare; if its host has free memory, raise maxmemory. Otherwise use another server, or "
+        "delete old entries that you can do without, which for a session signs its user out"
     )
 
 
