@@ -136,8 +136,10 @@ async def _blocking_run(
         return None
     try:
         status = await protocol.status(io, queue, id.decode())
-    except ServerError:  # A user who may only read can list schedules, but cannot run this script.
-        return None
+    except ServerError as error:
+        if error.code != "NOPERM":
+            raise
+        return None  # A user who may only read can list schedules, but cannot run this script.
     skipped = _next_run(key, status.at) if status.state == "running" else None
     if skipped is None or skipped > checked:
         return None
