@@ -3,11 +3,13 @@
 import contextlib
 import socketserver
 import threading
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from fencepost import Client, Overloaded
+from fencepost._core.commands import parse_map
 from fencepost._core.keys import cache_prefix, cache_shard
 from fencepost._core.port import run_sync
 from fencepost.cli.doctor import doctor
@@ -104,6 +106,10 @@ def test_old_backlog_is_told_from_a_delay_and_a_brief_lock(client, monkeypatch):
     run_sync(record_stall(client.port, keys, LOCKED))
     assert not backlog(client)
     assert LOCKED in report(age=120, due_in=0)
+    error = "OSError: https://api/hooks/secret failed\nDETAIL:  Key (name)=(ann lee)"
+    report(age=0, due_in=0)
+    run_sync(record_stall(client.port, keys, error))
+    assert report(age=120, due_in=0).endswith("Flushes fail: OSError: https://api/*** failed")
 
 
 def test_dead_letters_and_a_forbidden_scan_are_notes(client, site, server_url):
@@ -145,6 +151,27 @@ def test_large_key_that_the_sample_misses_is_not_blamed_on_others(
     [memory] = [found for found in check_servers(server_url, namespace) if found.check == "memory"]
     assert ("Keys of other programs" in memory.text) == blamed
     assert ("a few large keys" in memory.text) != blamed
+
+
+def test_full_disk_gets_its_own_advice(client, server_url, namespace):
+    [folder] = parse_map(client.command("CONFIG", "GET", "dir")).values()
+    Path(folder.decode(), "dump.rdb", "obstacle").mkdir(parents=True)
+    client.command("CONFIG", "SET", "save", "3600 1")
+    client.command("BGSAVE", "SCHEDULE")
+    until_sync(lambda: "rdb_last_bgsave_status:err" in str(client.command("INFO", "persistence")))
+    [finding] = check_servers(server_url, namespace)
+    client.command("CONFIG", "SET", "save", "")
+    assert (finding.level, "free disk space" in finding.fix) == ("danger", True)
+
+
+def test_evicted_keys_are_reported_after_the_policy_was_corrected(client, server_url, namespace):
+    assert "has evicted" not in str(check_servers(server_url, namespace))
+    client.command("SET", "key", 1)
+    client.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", 1)
+    until_sync(lambda: not client.command("DBSIZE"))
+    client.command("CONFIG", "SET", "maxmemory-policy", "noeviction", "maxmemory", "200mb")
+    [note] = [found for found in check_servers(server_url, namespace) if "evicted" in found.text]
+    assert note.level == "note"
 
 
 def test_wrong_namespace_is_a_note(client, server_url, namespace):

@@ -7,15 +7,16 @@ import pytest
 from click.testing import CliRunner
 from sqlalchemy import create_engine, update
 
-from fencepost import Client
+from fencepost import Client, ServerError
 from fencepost._core.keys import lock_keys
 from fencepost._core.port import run_sync
 from fencepost.cli import main
 from fencepost.dashboard.queries import locks
 from fencepost.doctor.deployment import check_servers
-from fencepost.doctor.findings import symptom
+from fencepost.doctor.findings import Finding, symptom
 from fencepost.doctor.report import make_report
 from fencepost.jobs import outbox, protocol
+from fencepost.jobs.cron import registry
 from fencepost.jobs.outbox import tables
 from support.servers.valkey import ServerProcess
 from support.worlds.jobs import make_job
@@ -86,7 +87,46 @@ def test_paused_queue_is_named_only_while_jobs_wait(client, queue, stuck):
     client.jobs("mail").pause()
     assert not stuck()
     queue.add_late()
-    assert "fencepost jobs resume mail" in stuck()
+    assert f"`fencepost jobs resume mail --url URL --namespace {client.namespace}`" in stuck()
+
+
+def test_late_queue_that_moves_names_the_task_of_most_sampled_jobs(queue, stuck):
+    queue.start("recent", HOUR)
+    queue.polled()
+    assert not stuck()
+    queue.add(*[make_job(f"first{number}", str(queue.now - HOUR)) for number in range(30)])
+    sender = queue.client.jobs("mail")
+    bulk = sender.job(name="resize")(lambda: None)
+    sender.add_many([bulk.message() for _ in range(170)])
+    assert "The task 'resize' has 17 of 20 sampled jobs" in stuck()
+
+
+def test_server_that_rejects_writes_explains_the_missing_worker(client, queue, run, stuck):
+    queue.add_late()
+    assert "Start a worker" in stuck()
+    client.command("CONFIG", "SET", "min-replicas-to-write", 1)
+    try:
+        text = run("doctor").output
+    finally:
+        client.command("CONFIG", "SET", "min-replicas-to-write", 0)
+    assert "Start a worker" not in text
+    assert "Restore a replica" in text.splitlines()[-2]
+
+
+def test_text_ends_with_the_likeliest_cause_and_json_starts_with_the_worst():
+    order = [
+        ("ok", "version"),
+        ("warning", "memory"),
+        ("note", "stuck"),
+        ("warning", "backlog"),
+        ("note", "locked"),
+        ("danger", "eviction"),
+        ("danger", "connection"),
+    ]
+    report = make_report([Finding(*each, "text") for each in reversed(order)], "fp")
+    lines = report.lines(lambda _, label: label)
+    assert [tuple(line.split()[:2]) for line in lines if line.endswith("text")] == order
+    assert [each.level for each in report.findings[:3]] == ["danger", "danger", "warning"]
 
 
 def test_late_jobs_name_the_oldest_running_job_unless_one_started_recently(queue, stuck):
@@ -96,7 +136,7 @@ def test_late_jobs_name_the_oldest_running_job_unless_one_started_recently(queue
     queue.start("recent", HOUR)
     queue.add_late()
     queue.polled()
-    assert not stuck()
+    assert stuck("--max-late=5m").startswith("note     late ")
     run_sync(protocol.cancel(queue.io, queue.queue, "recent", running=True))
     assert "ago on web1" in (text := stuck())
     assert "jobs show mail hung" in text
@@ -205,6 +245,18 @@ def test_user_who_may_not_run_scripts_lists_a_running_schedule(client, server_ur
     assert (result.exit_code, "digest" in result.output) == (0, True), result.output
 
 
+def test_other_error_about_a_running_schedule_is_not_hidden(queue, monkeypatch):
+    async def status(*_):
+        raise ServerError("WRONGTYPE the key is damaged")
+
+    unique = {"window": "r", "key": "digest"}
+    queue.start("run", **unique)
+    queue.schedule(60, checked=0, **unique)
+    monkeypatch.setattr(protocol, "status", status)
+    with pytest.raises(ServerError, match="WRONGTYPE"):
+        run_sync(registry.read(queue.io, queue.queue))
+
+
 @pytest.mark.parametrize(
     ("window", "offset", "skips"), [("r", -HOUR, True), ("-", -HOUR, False), ("r", HOUR, False)]
 )
@@ -270,6 +322,12 @@ def test_stuck_queues_are_found_on_a_cluster(cluster, namespace):
     assert sum(found.check == "stuck" for found in check_servers(cluster.url, namespace)) == 4
 
 
+def test_plain_url_of_a_cluster_gets_only_the_advice_to_change_it(cluster, namespace):
+    findings = check_servers(cluster.url.replace("+cluster", "").partition(",")[0], namespace)
+    [danger] = [found for found in findings if found.level == "danger"]
+    assert danger.fix.startswith("Use a redis+cluster:// URL")
+
+
 def test_outbox_rows_name_their_sender(client, server_url, database_url, stuck):
     engine = create_engine(database_url)
     outbox.create_tables(engine)
@@ -283,6 +341,10 @@ def test_outbox_rows_name_their_sender(client, server_url, database_url, stuck):
 
     try:
         assert "No relay" in report(server_url, client.namespace)
+        client.command("CONFIG", "SET", "maxmemory", 1)
+        text = stuck("--database", database_url)
+        client.command("CONFIG", "SET", "maxmemory", "200mb")
+        assert ("relay cannot deliver" in text, "Start a relay" in text) == (True, False)
         assert "another server or database number" in report(f"{server_url}/1", client.namespace)
         assert "another namespace, 'blog'" in report(server_url, "blog")
         assert not report(server_url, client.namespace, task=tables.DELIVERED)

@@ -1,5 +1,7 @@
 """``check()`` and ``fencepost doctor`` examine the role that the application connects as."""
 
+import re
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -61,7 +63,7 @@ class Site:
         return [f for f in findings if f.check == "role" and f.level in ("danger", "warning")]
 
     def apply(self, findings):
-        self.sql(*[found.fix.removeprefix("Run ").partition(".")[0] for found in findings])
+        self.sql(*[re.search("[Rr]un ([^.]*)", found.fix)[1] for found in findings])
 
 
 @pytest.fixture(

@@ -20,9 +20,9 @@ from fencepost.cli.server import (
     server_options,
     url_option,
 )
-from fencepost.doctor.deployment import check_servers, connect, is_reachable
+from fencepost.doctor.deployment import accepts_jobs, check_servers, connect, is_reachable
 from fencepost.doctor.eviction import assess, collect
-from fencepost.doctor.findings import FEATURES, Finding, Level
+from fencepost.doctor.findings import FEATURES, Finding, Level, with_options
 from fencepost.doctor.report import format_findings, make_report
 from fencepost.errors import FencepostError, Refused
 from fencepost.server import installation, start
@@ -57,7 +57,8 @@ _COLOURS = {"danger": "red", "warning": "yellow", "ok": "green", "note": None}
 @click.option(
     "--max-late",
     type=DURATION,
-    help="Warn about work that has been stuck for longer, such as 5m. Failing jobs stay notes.",
+    help="Warn about work that has been stuck for longer, such as 5m, and wait as long "
+    "for a locked table. Failing jobs and a late queue that moves stay notes.",
 )
 @click.pass_context
 def doctor(
@@ -80,8 +81,13 @@ def doctor(
     Notes give the estimated sizes of the keys and tables.
     Pass the URLs that the application uses. Without --url, the server of the data folder is checked.
 
-    The last section shows stuck jobs, schedules, outbox rows and locks. These are notes, because a
-    worker may have been stopped on purpose. A monitor can pass --strict --max-late 5m.
+    Read the report from the bottom, because it ends with the stuck work and the dangers. Stuck jobs,
+    schedules, outbox rows and locks are notes, because a worker may have been stopped on purpose.
+    So is a locked table, at which the database's checks stop after 5 s. A monitor can pass
+    --strict --max-late 5m.
+
+    --strict has two false alarms: a full server that holds only a cache, and a --max-late below the
+    duration of a normal job.
 
     The checks cannot see a failing cache loader, or an election without a leader. The address of a
     Unix socket omits the database number, so sites that share a socket and an outbox table need
@@ -99,13 +105,23 @@ def doctor(
     _, namespace = resolve(url, data, namespace)
     url = None if url == installation.EMBEDDED else url
     with reported_errors(), ExitStack() as stack:
-        findings = _check(stack, url, namespace, database, data, tables)
+        findings = _check(stack, url, namespace, database, data, tables, max_late)
+    findings = with_options(findings, _server_options(context))
     report = make_report(findings, namespace, features=features, strict=strict, max_late=max_late)
     if as_json:
         echo_json(report)
     else:
         click.echo("\n".join(report.lines(_colour)))
     context.exit(int(not report.ok))
+
+
+def _server_options(context: click.Context) -> list[str]:
+    """Return the options that chose the server. A URL can hold a password, so it is a placeholder."""
+    options = []
+    for name in ("url", "data", "namespace"):
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            options += [f"--{name}", "URL" if name == "url" else str(context.params[name])]
+    return options
 
 
 def _check(
@@ -115,6 +131,7 @@ def _check(
     database: str | None,
     data: Path,
     tables: tuple[str, ...],
+    max_late: float | None,
 ) -> list[Finding]:
     findings = check_servers(url, namespace) if url else []
     try:
@@ -142,7 +159,9 @@ def _check(
     client = (
         stack.enter_context(connect(url, namespace)) if url and is_reachable(findings) else None
     )
-    return findings + check_database(database, tables, client)
+    return findings + check_database(
+        database, tables, client, max_late=max_late, can_deliver=accepts_jobs(findings)
+    )
 
 
 @doctor.command()

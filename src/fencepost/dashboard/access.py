@@ -75,7 +75,9 @@ class AccessPolicy:
         host = _host_name(headers.get("host", ""))
         # This prevents DNS rebinding, which needs a name. IP addresses are therefore accepted.
         if host not in self._hosts and _ip_address(host) is None:
-            raise HTTPException(400, "Unknown host name. Add it to --allow-host or allowed_hosts.")
+            raise HTTPException(
+                400, "Unknown host name. If it is yours, add it to --allow-host or allowed_hosts."
+            )
         if self._local_only and not (is_loopback(host) and _is_local(request)):
             raise HTTPException(403, "Remote or proxied access requires authentication.")
         if self._token and not hmac.compare_digest(

@@ -37,7 +37,8 @@ _NOTICES: Final = {
     "running": "Nothing was changed. The schedule is already running.",
     "resume": "The queue was resumed.",
     "retry": "The job was replayed.",
-    "expired": "The job has expired, so it stays dead. Send it again or discard it.",
+    "expired": "The job has expired, so it stays dead. If it should still run, send it again. "
+    "Otherwise discard it.",
     "discard": "The job was discarded.",
     "unchanged": "Nothing was changed. The job may already have been replayed or discarded.",
     "cancelled": "The job was cancelled.",

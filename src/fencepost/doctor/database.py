@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -13,8 +14,9 @@ from sqlalchemy.exc import DBAPIError, NoSuchTableError
 
 from fencepost._context import ClientContext
 from fencepost._core.keys import unescape
+from fencepost.dashboard.text import duration
 from fencepost.doctor.exposure import check_exposure
-from fencepost.doctor.findings import Finding, Level
+from fencepost.doctor.findings import Finding, Level, Symptom
 from fencepost.doctor.outbox import Undelivered, check_outbox, read_undelivered
 from fencepost.doctor.schemas import (
     CAMPUS_SCHEMAS,
@@ -22,10 +24,12 @@ from fencepost.doctor.schemas import (
     installed_schemas,
     load_schema,
 )
-from fencepost.doctor.table_sizes import estimate_tables
+from fencepost.doctor.table_sizes import estimate_table
+from fencepost.doctor.waits import Locked, Waits, is_interrupted
 from fencepost.errors import FencepostError
+from fencepost.journal.advice import like_command
 from fencepost.journal.protocol import ERA
-from fencepost.sql import dialects, roles, urls
+from fencepost.sql import dialects, failures, roles, urls
 from fencepost.sql.fence import fences
 from fencepost.sql.migrations import SchemaStatus
 
@@ -44,8 +48,21 @@ _SCHEMA_FEATURES: Final = {
     "ends": ("campus",),
 }
 _UPGRADE: Final = (
-    "Run `fencepost db upgrade`, or call create_tables(). In Django, run `manage.py migrate`."
+    "Run `fencepost db upgrade --database URL`, or call create_tables(). "
+    "In Django, run `manage.py migrate`."
 )
+_BUSY: Final = re.compile(
+    "too many (clients|connections)|connection slots|max_\\w*conn|query_wait_timeout", re.IGNORECASE
+)
+_FIND_LOCK: Final = (
+    "Find the long transaction. If it is a migration or a backup, let it finish, because ending it "
+    "undoes its work. Then run doctor again."
+)
+_FIND_LOAD: Final = (
+    "Check that the database server is running, and look for long transactions that occupy its "
+    "connections or those of its pooler."
+)
+_MAX_NAMED: Final = 30  # Tables.
 
 
 def check_database(
@@ -53,102 +70,193 @@ def check_database(
     tables: Sequence[str] = (),
     client: ClientContext | None = None,
     expected: Sequence[str] = (),
+    *,
+    max_late: float | None = None,
+    can_deliver: bool = True,
 ) -> list[Finding]:
-    """Check a database. An unreachable database is a finding too.
+    """Check a database. An unreachable database or a locked table is a finding too.
 
     Args:
         database: A SQLAlchemy URL or a sync engine.
         tables: The application's tables that flushes write. The default is every table.
         client: The client with which the senders of undelivered outbox rows are compared.
         expected: The schemas that the application is known to need.
+        max_late: Seconds to wait for a locked table, so that only a longer lock is a warning.
+        can_deliver: Whether Redis accepts the jobs of a relay, as far as that is known.
     """
-    check = partial(_check, tables=tables, expected=expected)
+    checks = _Checks(tables, expected, Waits(max_late))
+    if isinstance(database, str):
+        check = partial(urls.with_engine, database, checks.run, read_only=True)
+    else:
+        check = partial(urls.use, database, checks.run)
     try:
-        if isinstance(database, str):
-            findings, undelivered = urls.with_engine(database, check, read_only=True)
-        else:
-            findings, undelivered = urls.use(database, check)
+        problems = [] if checks.waits.watch(check) else [checks.silence()]
     except FencepostError as error:
-        fix = "Check the database URL, the user's privileges and the database server."
-        return [Finding("danger", "database", " ".join(str(error).split()), fix, _SQL_FEATURES)]
-    return [*findings, *check_outbox(undelivered, client)]
+        problems = [_failure(error)]
+    return [*checks.findings, *problems, *check_outbox(checks.undelivered, client, can_deliver)]
 
 
-def _check(
-    engine: Engine, tables: Sequence[str], expected: Sequence[str]
-) -> tuple[list[Finding], list[Undelivered]]:
-    undelivered = []
-    with engine.connect() as connection:
-        names = installed_schemas(connection)
+def _failure(error: FencepostError) -> Finding:
+    text = " ".join(str(error).split())
+    fix = "Check the database URL, the user's privileges and the database server."
+    if _BUSY.search(text):
+        fix = _FIND_LOAD
+    elif isinstance(cause := error.__cause__, DBAPIError) and failures.is_locked(cause):
+        fix = _FIND_LOCK  # A SQLite connection's own set-up can need a lock.
+    return Finding("danger", "database", text, fix, _SQL_FEATURES)
+
+
+class _Checks:
+    """The checks of one database, which keep their results so far if a step fails."""
+
+    def __init__(self, selected: Sequence[str], expected: Sequence[str], waits: Waits) -> None:
+        self.findings: list[Finding] = []
+        self.undelivered: list[Undelivered] = []
+        self.waits = waits
+        self._selected = selected
+        self._expected = expected
+        self._unchecked: list[str] = []
+
+    def run(self, engine: Engine) -> None:
+        with engine.connect() as connection:
+            connection.detach()  # Its lock timeout must not return to the pool.
+            try:
+                self._check_tables(connection)
+            except Locked:  # Each further locked table would cost another wait.
+                cause = "A table seems to be locked, as by a migration or a backup."
+                self.findings.append(self._gave_up(cause, _FIND_LOCK))
+            step = partial(self.waits.step, connection, ())
+            with suppress(Locked):  # These use none of the site's tables.
+                self.findings += step(partial(check_exposure, connection, _SQL_FEATURES))
+                self.findings += step(partial(_check_settings, connection))
+
+    def silence(self) -> Finding:
+        """Describe a step that has got no answer. A count of many rows may only be slow."""
+        if self.waits.tables:
+            return self._gave_up("The database did not answer in time.", _FIND_LOAD)
+        text = f"The database did not answer for {duration(self.waits.elapsed)}."
+        return Finding("danger", "database", text, _FIND_LOAD, _SQL_FEATURES)
+
+    def _gave_up(self, cause: str, fix: str) -> Symptom:
+        current = self.waits.tables
+        waited = self.waits.elapsed
+        text = f"{cause} The checks stopped after waiting {duration(waited)}"
+        if current:
+            text += f" for {' or '.join(current)}."
+            if rest := [name for name in self._unchecked if name not in current]:
+                more = f" and {len(rest) - _MAX_NAMED:,} more" if rest[_MAX_NAMED:] else ""
+                text += (
+                    f" These tables were not checked either: {', '.join(rest[:_MAX_NAMED])}{more}."
+                )
+        else:
+            text += ", so no table was checked."
+        # Without --max-late, the wait is too short for the report to show a symptom of that age.
+        age = waited if self.waits.is_monitor else None
+        return Symptom("note", "locked", text, fix, _SQL_FEATURES, kind="locked databases", age=age)
+
+    def _check_tables(self, connection: Connection) -> None:
+        step = partial(self.waits.step, connection)
+        names = step((), partial(installed_schemas, connection))
         if names:
-            names += [name for name in expected if name not in names]
-        findings = [_danger(p, _SQL_FEATURES) for p in roles.check_writable(connection)]
+            names += [name for name in self._expected if name not in names]
+        own = {name: [table.name for table in load_schema(name).tables] for name in names}
+        all_own = [table for tables in own.values() for table in tables]
+        others = list(self._selected)
+        if not others and "fence" in names:
+            others = step((), inspect(connection).get_table_names)
+            others = [t for t in others if t not in all_own and not t.startswith("fencepost_")]
+        self._unchecked = [*all_own, *others]
+
+        def check(tables: list[str], read: Callable[[], Iterable[Finding]]) -> None:
+            self.findings += step(tables, read)
+            self._unchecked = [name for name in self._unchecked if name not in tables]
+
+        for problem in step((), partial(roles.check_writable, connection)):
+            self.findings.append(
+                Finding("danger", "role", problem.text, problem.fix, _SQL_FEATURES)
+            )
         for name in names:
-            schema = load_schema(name)
-            hidden = roles.check_access(connection, [roles.Access(schema.version_table, "SELECT")])
-            problems = hidden + roles.check_access(connection, roles.schema_access(schema))
-            level: Level = "note" if name in OPTIONAL_SCHEMAS else "danger"
-            findings += [
-                Finding(level, "role", each.text, each.fix, _SCHEMA_FEATURES[name])
-                for each in problems
-            ]
-            if not hidden:
-                findings.append(status := _check_schema(schema.status(connection)))
-                if name == "fence" and not problems and status.level != "danger":
-                    findings += _check_like_formats(connection)
-                if name == "outbox" and status.level != "danger":
-                    undelivered = read_undelivered(connection)
+            check(own[name], partial(_check_own_tables, connection, name))
         if not names:
             text = "The database has no fencepost tables that this role can see."
-            findings.append(Finding("danger", "schema", text, _UPGRADE, _SQL_FEATURES))
-        elif all(finding.check != "role" for finding in findings):
+            fix = (
+                f"First make sure that the URL has the application's database and role. {_UPGRADE}"
+            )
+            self.findings.append(Finding("danger", "schema", text, fix, _SQL_FEATURES))
+        elif all(finding.check != "role" for finding in self.findings):
             text = "The database role may write to fencepost's tables."
-            findings.append(Finding("ok", "role", text, features=_SQL_FEATURES))
-        if tables or "fence" in names:
-            findings += _check_application_tables(connection, tables, names)
-        findings += check_exposure(connection, _SQL_FEATURES)
-        findings += _check_settings(connection)
-        for name in names:
-            findings += estimate_tables(
-                connection, load_schema(name).tables, _SCHEMA_FEATURES[name]
-            )
-        return findings, undelivered
-
-
-def _danger(problem: roles.Problem, features: tuple[str, ...]) -> Finding:
-    return Finding("danger", "role", problem.text, problem.fix, features)
-
-
-def _check_application_tables(
-    connection: Connection, selected: Sequence[str], installed: list[str]
-) -> Iterator[Finding]:
-    inspector = inspect(connection)
-    own = {table.name for name in installed for table in load_schema(name).tables}
-    tables = [name.rpartition(".")[::2] for name in selected] or [
-        ("", name)
-        for name in inspector.get_table_names()
-        if name not in own and not name.startswith("fencepost_")
-    ]
-    for schema, name in tables:
-        try:
-            with warnings.catch_warnings(action="ignore"):  # Unknown column types do not matter.
-                columns = inspector.get_columns(name, schema or None)
-        except (NoSuchTableError, DBAPIError):  # MySQL hides a table that has only column grants.
-            text = f"The table {name} does not exist, or this role cannot read its definition."
-            fix = "Check its name and the role's privileges."
-            yield Finding("danger" if selected else "note", "role", text, fix, _JOURNALS)
-            continue
-        table = Table(
-            name, MetaData(), *[Column(c["name"]) for c in columns], schema=schema or None
+            self.findings.append(Finding("ok", "role", text, features=_SQL_FEATURES))
+        has_outbox = any(
+            found.check == "schema"
+            and found.level != "danger"
+            and found.features == _SCHEMA_FEATURES["outbox"]
+            for found in self.findings
         )
-        needed = [roles.Access(table, privilege) for privilege in roles.PRIVILEGES]
-        for problem in roles.check_access(connection, needed):
-            # An application often has tables that it is meant only to read.
-            level: Level = "note" if problem.kind == "privilege" and not selected else "warning"
-            hint = (
-                "" if selected else " If no flush writes this table, name the others with --table."
+        if has_outbox:
+            self._unchecked += own["outbox"]  # Its rows have yet to be counted.
+        for name in others:
+            check([name], partial(_check_application_table, connection, name, bool(self._selected)))
+        if has_outbox:
+            check(own["outbox"], partial(self._count_outbox, connection))
+        for name in names:
+            features = _SCHEMA_FEATURES[name]
+            for table in load_schema(name).tables:
+                check([table.name], partial(estimate_table, connection, table, features))
+
+    def _count_outbox(self, connection: Connection) -> Iterator[Finding]:
+        if (undelivered := read_undelivered(connection)) is not None:
+            self.undelivered = undelivered
+            return
+        text = (
+            "The outbox was not checked for undelivered rows, because counting them exceeds the "
+            "role's statement timeout."
+        )
+        fix = "If its jobs do not arrive, run doctor with a role that has a longer timeout."
+        yield Finding("note", "work", text, fix, ("jobs",))
+
+
+def _check_own_tables(connection: Connection, name: str) -> Iterator[Finding]:
+    schema = load_schema(name)
+    check_access = partial(roles.check_access, connection, skip_locked=False)
+    hidden = check_access([roles.Access(schema.version_table, "SELECT")])
+    problems = hidden + check_access(roles.schema_access(schema))
+    level: Level = "note" if name in OPTIONAL_SCHEMAS else "danger"
+    for problem in problems:
+        yield Finding(level, "role", problem.text, problem.fix, _SCHEMA_FEATURES[name])
+    if hidden:
+        return
+    status = _check_schema(schema.status(connection))
+    yield status
+    if name == "fence" and not problems and status.level != "danger":
+        yield from _check_like_formats(connection)
+
+
+def _check_application_table(
+    connection: Connection, qualified: str, is_selected: bool
+) -> Iterator[Finding]:
+    schema, _, name = qualified.rpartition(".") if is_selected else ("", "", qualified)
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Unknown column types do not matter.
+            columns = inspect(connection).get_columns(name, schema or None)
+    except (NoSuchTableError, DBAPIError) as error:  # MySQL hides a table with only column grants.
+        if isinstance(error, DBAPIError) and is_interrupted(error):
+            raise
+        text = f"The table {name} does not exist, or this role cannot read its definition."
+        fix = "Check its name and the role's privileges."
+        yield Finding("danger" if is_selected else "note", "role", text, fix, _JOURNALS)
+        return
+    table = Table(name, MetaData(), *[Column(c["name"]) for c in columns], schema=schema or None)
+    needed = [roles.Access(table, privilege) for privilege in roles.PRIVILEGES]
+    for problem in roles.check_access(connection, needed, skip_locked=False):
+        # An application often has tables that it is meant only to read.
+        level: Level = "note" if problem.kind == "privilege" and not is_selected else "warning"
+        fix = problem.fix
+        if not is_selected:
+            fix = (
+                f"If a flush writes this table, {fix[0].lower()}{fix[1:]} "
+                "Otherwise name the tables that flushes write with --table."
             )
-            yield Finding(level, "role", problem.text, problem.fix + hint, _JOURNALS)
+        yield Finding(level, "role", problem.text, fix, _JOURNALS)
 
 
 def _check_schema(status: SchemaStatus) -> Finding:
@@ -188,10 +296,7 @@ def _check_like_formats(connection: Connection) -> Iterator[Finding]:
             f"The like cache {name!r} in the namespace {namespace!r} reads from SQL, because "
             "processes of release 0.5 or earlier may share its journal (format 1)."
         )
-        fix = (
-            "Once they have stopped, run `fencepost likes finish-upgrade`. In Django, run "
-            "`manage.py fencepost_likes finish-upgrade`."
-        )
+        fix = f"Once they have stopped, run {like_command('finish-upgrade', name)}."
         yield Finding("note", "upgrade", text, fix, ("likes",))
 
 
@@ -211,6 +316,8 @@ def _check_settings(connection: Connection) -> Iterator[Finding]:
             )
         if "STRICT_" not in value("SELECT @@sql_mode"):
             text = "Strict mode is off, so ids and fencing tokens that do not fit are truncated."
-            yield Finding(
-                "warning", "database", text, "Add STRICT_TRANS_TABLES to sql_mode.", _SQL_FEATURES
+            fix = (
+                "If none of your own statements relies on truncation, add STRICT_TRANS_TABLES to "
+                "sql_mode. Otherwise add it only for the connections that fencepost uses."
             )
+            yield Finding("warning", "database", text, fix, _SQL_FEATURES)

@@ -13,12 +13,12 @@ from fencepost._core.port import run_sync
 from fencepost.client import Client
 from fencepost.dashboard.queries.discovery import Discovery
 from fencepost.doctor.budgets import check_budgets
-from fencepost.doctor.findings import Finding
+from fencepost.doctor.findings import Finding, Symptom, Unchecked, has_danger
 from fencepost.doctor.journals import check_journals
 from fencepost.doctor.key_sizes import describe_other_keys, estimate_keys
 from fencepost.doctor.node import Node
 from fencepost.doctor.permissions import check_permissions
-from fencepost.doctor.server import check_server
+from fencepost.doctor.server import DISK_FIX, check_server
 from fencepost.doctor.work import check_work
 from fencepost.errors import FencepostError, ServerError
 from fencepost.wire.address import Address
@@ -30,6 +30,15 @@ from fencepost.wire.sync.connection import open_connection
 _TIMEOUT: Final = 5.0
 _HANG_UP: Final = re.compile(r"the handshake with .* failed: .*(closed|reset|aborted|Broken pipe)")
 _QUERIES: Final = ("MASTER", "REPLICAS", "SENTINELS", "CKQUORUM")
+#: The advice for an error that contains the text. Such a server is running, and accepts the login.
+_FIXES: Final = {
+    "max number of clients": "Run fewer processes, or raise the server's maxclients.",
+    "MISCONF ": DISK_FIX,
+    "LOADING ": "Wait until the server has loaded its data. Another restart would begin that again.",
+    "BUSY ": "Find the script that blocks the server. SCRIPT KILL ends it if it has not written.",
+    "CLUSTERDOWN ": "Run CLUSTER NODES, and restore the nodes that have failed.",
+    "use a redis+cluster:// URL": "Use a redis+cluster:// URL, here and in the application.",
+}
 
 
 def check_servers(url: str, namespace: str, *, embedded: bool = False) -> list[Finding]:
@@ -48,7 +57,12 @@ def connect(url: str, namespace: str) -> Client:
 
 def is_reachable(findings: list[Finding]) -> bool:
     """Return whether the checks of a server could connect to it."""
-    return not any(found.level == "danger" and found.check == "connection" for found in findings)
+    return not has_danger(findings, "connection")
+
+
+def accepts_jobs(findings: list[Finding]) -> bool:
+    """Return whether a relay could write to the server that has these findings."""
+    return not has_danger(findings, "connection", "replication", "memory")
 
 
 def check_client(client: Client, *, embedded: bool = False) -> list[Finding]:
@@ -71,14 +85,26 @@ def check_client(client: Client, *, embedded: bool = False) -> list[Finding]:
         if not discovery.is_empty:  # This scan covers more keys than the sample of one node.
             findings = [finding for finding in findings if finding.check != "namespace"]
         # The permission probes are writes, which a server with these problems rejects anyway.
-        blocking = ("connection", "replication", "persistence")
-        if not any(found.level == "danger" and found.check in blocking for found in findings):
+        if not has_danger(findings, "connection", "replication", "persistence"):
             findings += run_sync(check_permissions(client.port, namespace))
             first = Node(client.port, next(iter(primaries.values())))
             findings += run_sync(check_budgets(first, namespace))
     except FencepostError as error:
         findings.append(_connection_failure(error))
-    return findings
+    return _without_misleading_advice(findings)
+
+
+def _without_misleading_advice(findings: list[Finding]) -> list[Finding]:
+    """Drop the advice for whatever another failure explains, such as to start a worker."""
+    is_down = has_danger(findings, "connection", "replication")
+    is_unreadable = is_down or has_danger(findings, "permissions", "version")
+
+    def is_explained(finding: Finding) -> bool:
+        if isinstance(finding, Unchecked):
+            return is_unreadable
+        return is_down and (isinstance(finding, Symptom) or finding.check == "backlog")
+
+    return [replace(each, fix="") if is_explained(each) else each for each in findings]
 
 
 def _check_node(node: Node, namespace: str, embedded: bool) -> list[Finding]:
@@ -94,8 +120,8 @@ def _check_node(node: Node, namespace: str, embedded: bool) -> list[Finding]:
 
 def _connection_failure(error: FencepostError) -> Finding:
     fix = "Check that the URL names a running primary and has the right credentials."
-    if "max number of clients" in str(error):
-        fix = "Run fewer processes, or raise the server's maxclients."
+    if known := [advice for text, advice in _FIXES.items() if text in str(error)]:
+        fix = known[0]
     elif _HANG_UP.search(str(error)):
         fix += (
             " A proxy such as twemproxy hangs up on commands that it does not know, so connect to "
@@ -174,7 +200,7 @@ def _assess(views: list[_View]) -> Iterator[Finding]:
     count = f"Usable sentinels: {best.usable}. A failover needs {best.needed}"
     fix = (
         "Run at least three sentinels, with a quorum below their number. "
-        "SENTINEL RESET forgets sentinels that were removed."
+        "If you have removed one for good, run SENTINEL RESET NAME on the others, one at a time."
     )
     if not best.has_quorum or best.usable < best.needed:
         yield Finding("danger", "sentinel", f"{count}, so there is no quorum for one.", fix)

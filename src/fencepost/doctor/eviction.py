@@ -236,7 +236,9 @@ def _memory(report: MemoryReport) -> Iterator[Finding]:
     if report.used >= NEARLY_FULL * report.limit:
         rejects = report.policy == "noeviction" or little_to_evict
         text = f"{usage} At 100%, {'writes are rejected' if rejects else 'keys are evicted'}."
-        full = Finding("warning", "memory", text, "Raise maxmemory.")
+        full = Finding(
+            "warning", "memory", text, "If the machine has free memory, raise maxmemory."
+        )
         yield with_other_keys(full, report.other_keys)
     else:
         yield Finding("ok", "memory", usage)

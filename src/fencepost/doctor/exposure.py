@@ -38,5 +38,8 @@ def check_exposure(connection: Connection, features: tuple[str, ...]) -> Iterato
             f"These roles can write to fencepost's tables: {roles}. A service such as Supabase gives "
             "them to the visitors of its HTTP API, who could then send jobs or stop flushes."
         )
-        fix = f"Run REVOKE ALL ON {tables} FROM PUBLIC, {roles}."
+        fix = (
+            "If the application's role neither owns these tables nor has its own grants, give it "
+            f"those first. Run REVOKE ALL ON {tables} FROM PUBLIC, {roles}."
+        )
         yield Finding("warning", "exposure", problem, fix, features)

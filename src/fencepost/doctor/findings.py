@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal, get_args
 
 Level = Literal["danger", "warning", "ok", "note"]
@@ -13,6 +15,8 @@ FEATURES: Final = ("cache", "write-behind", "likes", "locks", "elections", "jobs
 STATEFUL: Final = ("write-behind", "likes", "locks", "elections", "jobs")
 MIN_AGE: Final = 15.0
 """Seconds that work may wait without being reported. A frozen process has been replaced by then."""
+# The commands that take a server's address. The others get it from the application.
+_COMMAND: Final = re.compile(r"`(fencepost (?!jobs work)(?:cache|jobs|locks)\b[^`]*)`")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,9 +55,28 @@ class Symptom(Finding):
     rank: tuple[int, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Unchecked(Finding):
+    """A check that could not run. It gives advice only if no other finding explains why."""
+
+
 def symptom(kind: str, age: float, text: str, fix: str, feature: str = "jobs") -> Symptom:
     """Describe work that has not moved for ``age`` seconds."""
     return Symptom("note", "stuck", text, fix, (feature,), kind=kind, age=age)
+
+
+def has_danger(findings: Iterable[Finding], *checks: str) -> bool:
+    """Return whether one of the named checks has found a danger."""
+    return any(found.level == "danger" and found.check in checks for found in findings)
+
+
+def with_options(findings: Iterable[Finding], options: list[str]) -> list[Finding]:
+    """Add options to the advised commands, so that they act on the server that was checked."""
+
+    def complete(command: re.Match[str]) -> str:
+        return f"`{' '.join([command[1], *map(shlex.quote, options)])}`"
+
+    return [replace(finding, fix=_COMMAND.sub(complete, finding.fix)) for finding in findings]
 
 
 def worst_first(findings: Iterable[Finding]) -> list[Finding]:

@@ -9,9 +9,11 @@ from typing import Final
 from fencepost._context import ClientContext
 from fencepost.dashboard.queries.discovery import Discovery
 from fencepost.dashboard.queries.journals import JournalRow, journal_shards, read_journal
-from fencepost.dashboard.text import duration, without_sql
-from fencepost.doctor.findings import MIN_AGE, Finding
+from fencepost.dashboard.text import duration
+from fencepost.doctor.findings import MIN_AGE, Finding, Unchecked
+from fencepost.doctor.masking import masked
 from fencepost.errors import FencepostError
+from fencepost.journal.advice import like_command
 from fencepost.journal.stalls import LOCKED
 
 _MAX_SCANS: Final = 1_000  # Of 1,000 keys each.
@@ -42,7 +44,7 @@ async def check_journals(
 
 def _unchecked(text: str) -> Finding:
     fix = "Run `fencepost likes status --app MODULE:NAME` or `fencepost cache status NAME`."
-    return Finding("note", "backlog", text, fix, ("likes", "write-behind"))
+    return Unchecked("note", "backlog", text, fix, ("likes", "write-behind"))
 
 
 def _assess(row: JournalRow) -> Iterator[Finding]:
@@ -60,9 +62,9 @@ def _assess(row: JournalRow) -> Iterator[Finding]:
 
 def _problem(row: JournalRow) -> tuple[str, str] | None:
     """Return why a journal is stuck, and the remedy."""
-    cause = f"Flushes fail: {without_sql(row.failure)}"
+    cause = f"Flushes fail: {masked(row.failure)}"
     if row.failure.startswith(LOCKED):  # A healthy site locks rows too, but briefly.
-        remedy = "End that transaction, if it may be rolled back."
+        remedy = "If that transaction may be rolled back, end it. Otherwise let it finish."
         return (cause, remedy) if row.lag > MIN_AGE else None
     if row.failure:
         return cause, "Correct that error, and a running flusher saves the changes."
@@ -74,7 +76,4 @@ def _problem(row: JournalRow) -> tuple[str, str] | None:
 def _command(row: JournalRow, action: str) -> str:
     if row.kind == "cache":
         return f"`fencepost cache {action} {shlex.quote(row.name)}`"
-    return (
-        f"`fencepost likes {action} --app MODULE:NAME` (without --app for campus; in Django, "
-        f"`manage.py fencepost_likes {action}`)"
-    )
+    return like_command(action, row.name)

@@ -17,6 +17,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call, load_script
 from fencepost.doctor.findings import Finding, Level
 from fencepost.errors import Denied, Overloaded, ServerError
+from fencepost.wire.resp import NotReady
 
 PROBE: Final = load_script(__package__, "probe", lambda reply: [text.decode() for text in reply])
 #: By package, which is also the second part of its keys: the features, the other packages whose
@@ -62,10 +63,24 @@ def required_commands(package: str) -> list[str]:
 async def check_permissions(io: Port, namespace: str) -> list[Finding]:
     """Return one finding per group of features that lacks a permission, and one for the rest."""
     prefix = "{" + escape(namespace)
-    fix = f"Grant ~{prefix}:* ~{prefix}}}:* resetchannels &{prefix}:* +@all -@dangerous +info, or check --namespace."
+    fix = (
+        f"If the application's namespace is not {namespace!r}, pass --namespace. Otherwise grant "
+        f"~{prefix}:* ~{prefix}}}:* resetchannels &{prefix}:* +@all -@dangerous +info to a user that "
+        "only fencepost uses, because these rules remove its other channels and its dangerous commands."
+    )
     if reply := await _why_no_scripts(io, f"{prefix}:cache:doctor}}"):
         text = f"The server does not run Lua scripts, which every feature needs: {reply}"
         fix = "Enable EVAL and EVALSHA on the server, or use a server or plan with Lua scripting."
+        return [Finding("danger", "permissions", text, fix)]
+    if reply := await _why_no_flags(io, f"{prefix}:cache:doctor}}"):
+        text = (
+            "The server reports version 7 or newer, but rejects a script that starts with #!lua, "
+            f"as most of fencepost's do: {reply}"
+        )
+        fix = (
+            "Use Redis or Valkey. In tests, use Client.embedded(), or give fakeredis "
+            "server_version=(6, 2)."
+        )
         return [Finding("danger", "permissions", text, fix)]
     findings = []
     allowed: tuple[str, ...] = ()
@@ -99,6 +114,8 @@ async def _denied_commands(io: Port, names: list[str], key: str) -> list[str]:
         denied = ["BLPOP"] if await _rejection(io, "BLPOP KEY 0.01", key) else []
     try:
         errors = await io.run(PROBE((key,), names))
+    except NotReady:
+        raise
     except (ServerError, Denied) as error:  # A server may end the script instead.
         return [f"scripts ({error})"]
     # The other commands may well complain about their arguments. TIME has none.
@@ -114,6 +131,17 @@ async def _why_no_scripts(io: Port, key: str) -> str | None:
     return next(filter(_is_absent, replies), None)
 
 
+async def _why_no_flags(io: Port, key: str) -> str:
+    """Return the error of an empty script, if the server runs it only without its ``#!lua`` line."""
+    if any([await _rejection(io, probe, key) for probe in _RUNNERS]):
+        return ""
+    try:
+        await io.run(PROBE.with_text("return {}")((key,)))
+    except ServerError as error:
+        return str(error)
+    return ""
+
+
 def _is_absent(reply: str) -> bool:
     """Return whether the server lacks a command, so that no ACL can grant it."""
     return "NOPERM" not in reply and _ABSENT.search(reply) is not None
@@ -124,6 +152,8 @@ async def _rejection(io: Port, probe: str, key: str) -> str:
     args = tuple(key if arg == "KEY" else arg for arg in probe.split())
     try:
         await io.run(Call(args[0].lower(), args, commands.unchanged, (key,), resend=True))
+    except NotReady:  # A reply such as MOVED says nothing about permissions.
+        raise
     except (ServerError, Denied) as error:
         return "" if "NOSCRIPT" in str(error) else str(error)
     except Overloaded:

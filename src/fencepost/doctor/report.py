@@ -11,6 +11,9 @@ from fencepost._core.text import printable
 from fencepost.doctor.findings import FEATURES, MIN_AGE, Finding, Level, Symptom, worst_first
 
 _MAX_SHOWN: Final = 3  # Symptoms of each kind.
+_WORK: Final = ("stuck", "late", "locked")
+#: Dangers that stop a site now, unlike a risky setting. Each can cause those before it.
+_OUTAGES: Final = ("database", "permissions", "replication", "memory", "persistence", "connection")
 _INDENT: Final = " " * 21
 Style = Callable[[Level, str], str]
 """A function that colours the label of a level."""
@@ -25,13 +28,24 @@ class Report:
     findings: list[Finding]
 
     def lines(self, style: Style) -> Iterator[str]:
-        """Yield the text output. Stuck work comes last, where the operator looks first."""
-        stuck = [finding for finding in self.findings if finding.check == "stuck"]
-        yield from format_findings([each for each in self.findings if each.check != "stuck"], style)
+        """Yield the text output. The likeliest cause comes last, where the operator looks first."""
+        dangers = [each for each in self.findings if each.level == "danger"]
+        stuck = [each for each in self.findings if _is_stuck_work(each)]
+        others = [each for each in self.findings if each not in dangers and each not in stuck]
+        others.sort(key=lambda each: each.level == "warning")
+        stuck.sort(key=lambda each: (each.check == "locked", each.level == "warning"))
+        dangers.sort(key=lambda each: _OUTAGES.index(each.check) if each.check in _OUTAGES else -1)
+        yield from format_findings(others, style)
         if stuck:
             yield from ("", "Stuck work:", *format_findings(stuck, style))
+        if dangers:
+            yield from ("", *format_findings(dangers, style))
         levels = [finding.level for finding in self.findings]
         yield f"Dangers: {levels.count('danger')}. Warnings: {levels.count('warning')}."
+
+
+def _is_stuck_work(finding: Finding) -> bool:
+    return finding.check in _WORK or (finding.check, finding.level) == ("backlog", "warning")
 
 
 def make_report(
@@ -62,7 +76,7 @@ def _worst_symptoms(symptoms: list[Symptom], max_late: float | None) -> Iterator
             yield Finding(level(each), each.check, each.text, each.fix, each.features, each.node)
         if rest := group[_MAX_SHOWN:]:
             text = f"More {kind}: {len(rest):,}."
-            yield Finding(level(rest[0]), "stuck", text, features=rest[0].features)
+            yield Finding(level(rest[0]), rest[0].check, text, features=rest[0].features)
 
 
 def format_findings(findings: Iterable[Finding], style: Style) -> Iterator[str]:
@@ -70,7 +84,7 @@ def format_findings(findings: Iterable[Finding], style: Style) -> Iterator[str]:
     for finding in findings:
         text = f"{finding.node}: {finding.text}" if finding.node else finding.text
         yield f"{style(finding.level, f'{finding.level:8}')} {finding.check:11} {printable(text)}"
-        if finding.fix and finding.check != "stuck":
+        if finding.fix and finding.check not in _WORK:
             is_general = finding.features == FEATURES
             yield f"{_INDENT}Affects: {'all features' if is_general else ', '.join(finding.features)}"
         if finding.fix:

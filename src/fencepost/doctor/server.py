@@ -11,14 +11,18 @@ from typing import Final
 from fencepost._core.commands import parse_time_ms
 from fencepost.doctor.findings import STATEFUL, Finding
 from fencepost.doctor.node import Node
-from fencepost.wire.eviction import FIX, risks
+from fencepost.wire.eviction import risks
 
 Fields = Mapping[str, str]
 
 NEARLY_FULL: Final = 0.85
 EVICTION_FIX: Final = (
-    f"{FIX.capitalize()}. "
-    "If the server is nearly full, raise maxmemory first, or its writes will fail."
+    "If the server is nearly full, raise maxmemory first, or its writes will fail. Move any cache "
+    "that needs eviction to another server, and then set maxmemory-policy to noeviction."
+)
+DISK_FIX: Final = (
+    "Check the server's log and its free disk space. Do not restart it before it can save, or it "
+    "loses the changes since its last save."
 )
 _SHARED_RISKS: Final = {"locks": ("locks", "elections")}
 _MIN_VERSION: Final = (6, 2)
@@ -52,6 +56,7 @@ async def check_server(
     config = await node.config("appendfsync", "save", "maxmemory-policy")
     findings += check_version(info)
     findings += check_eviction(info.get("maxmemory_policy") or config.get("maxmemory-policy", ""))
+    findings += check_evicted(info)
     findings += check_persistence(info, config)
     if not embedded:
         findings += check_memory(info, other_keys)
@@ -102,6 +107,15 @@ def check_eviction(policy: str) -> Iterator[Finding]:
             )
 
 
+def check_evicted(info: Fields) -> Iterator[Finding]:
+    if evicted := int(info.get("evicted_keys", 0)):
+        text = (
+            f"The server has evicted {evicted:,} keys since it started. If its policy was allkeys-* "
+            "at the time, jobs, locks or unsaved changes may be among them."
+        )
+        yield Finding("note", "eviction", text)
+
+
 def check_memory(info: Fields, other_keys: str = "") -> Iterator[Finding]:
     limit, used = int(info.get("maxmemory", 0)), int(info.get("used_memory", 0))
     if not limit:
@@ -109,8 +123,8 @@ def check_memory(info: Fields, other_keys: str = "") -> Iterator[Finding]:
             "warning",
             "memory",
             "maxmemory is 0 or hidden. Without a limit, the server grows until the kernel kills it.",
-            "Set maxmemory to the memory that the machine can spare. If your provider hides it, "
-            "pass memory= to each like cache.",
+            "If your provider hides it, pass memory= to each like cache. Otherwise set maxmemory to "
+            "the memory that the machine can spare, and above what the server uses now.",
         )
     elif used >= NEARLY_FULL * limit:
         full = Finding(
@@ -139,14 +153,15 @@ def with_other_keys(full: Finding, other_keys: str) -> Finding:
 
 def check_persistence(info: Fields, config: Fields) -> Iterator[Finding]:
     fix = (
-        "Set appendonly yes and appendfsync everysec. Use CONFIG SET first, and wait for the rewrite, "
-        "because a restart that turns appendonly on starts without the data."
+        "Use CONFIG SET first, to set appendonly yes and appendfsync everysec. Wait for the rewrite "
+        "before you change the server's file, because a restart that turns appendonly on starts "
+        "without the data."
     )
     fsync = config.get("appendfsync")
     for field in ("aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"):
         if info.get(field, "ok") != "ok":
             text = f"The server failed to write to disk ({field}) and may reject writes."
-            yield Finding("danger", "persistence", text, "Check its log and its free disk space.")
+            yield Finding("danger", "persistence", text, DISK_FIX)
     if "aof_enabled" not in info:
         yield unchecked("persistence", "persistence settings", fix)
     elif info["aof_enabled"] != "1":
@@ -179,7 +194,8 @@ def check_replication(info: Fields) -> Iterator[Finding]:
     ]
     if info.get("min_slaves_good_slaves") == "0":
         text = "min-replicas-to-write is set and no replica is healthy, so writes are rejected."
-        yield Finding("danger", "replication", text, "Restore a replica or lower that setting.")
+        fix = "Restore a replica. Lowering that setting accepts writes that a failover would lose."
+        yield Finding("danger", "replication", text, fix)
     elif lagging:
         text = f"A failover would lose writes, because these replicas are behind: {', '.join(lagging)}."
         yield Finding(
@@ -193,7 +209,7 @@ def check_replication(info: Fields) -> Iterator[Finding]:
 
 
 async def _check_clock(node: Node) -> Finding:
-    fix = "Synchronize all machines with NTP."
+    fix = "Synchronize all machines with NTP, and let it correct the server's clock gradually."
     before = time.time()
     reply = await node.query("TIME")
     after = time.time()

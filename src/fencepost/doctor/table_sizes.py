@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from sqlalchemy import Connection, Table, func, literal_column, select, text
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.doctor.findings import Finding, size_note
+from fencepost.doctor.waits import is_interrupted, wait_for_table
 from fencepost.sql import dialects
 
 _MAX_COUNTED: Final = 10_000  # The statistics of a small table are often missing or far off.
@@ -21,18 +22,24 @@ _MYSQL: Final = text(
 )
 
 
-def estimate_tables(
-    connection: Connection, tables: Iterable[Table], features: tuple[str, ...]
+def estimate_table(
+    connection: Connection, table: Table, features: tuple[str, ...]
 ) -> Iterator[Finding]:
-    """Yield a note for each table that has rows."""
-    for table in tables:
-        try:
-            rows, size = _estimate(connection, table)
-        except DBAPIError:  # Other checks report a missing table or privilege.
-            connection.rollback()
-            continue
-        if rows:
-            yield size_note(table.name, rows, "row", size, features)
+    """Yield a note if the table has rows. An error can abort the caller's transaction."""
+    try:
+        wait_for_table(connection, table)
+    except DBAPIError as error:
+        if is_interrupted(error):
+            raise
+        return  # Other checks report a missing table or privilege.
+    try:
+        rows, size = _estimate(connection, table)
+    except DBAPIError as error:
+        if error.connection_invalidated:
+            raise
+        return  # A size must not fail the check.
+    if rows:
+        yield size_note(table.name, rows, "row", size, features)
 
 
 def _estimate(connection: Connection, table: Table) -> tuple[int, int | None]:

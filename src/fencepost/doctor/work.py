@@ -7,6 +7,7 @@ therefore return symptoms, which only the operator's ``--max-late`` turns into w
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from shlex import quote
@@ -24,18 +25,17 @@ from fencepost.dashboard.queries.queues import (
     polling_namespaces,
     read_queue,
     read_running,
+    sample_ready,
 )
-from fencepost.dashboard.text import duration, skipped_runs, some, without_sql
-from fencepost.doctor.findings import MIN_AGE, Finding, Symptom, symptom
+from fencepost.dashboard.text import duration, skipped_runs, some
+from fencepost.doctor.findings import MIN_AGE, Finding, Symptom, Unchecked, symptom
+from fencepost.doctor.masking import masked
 from fencepost.errors import FencepostError, ServerError
 from fencepost.jobs.protocol import server_time_ms
 
 _MAX_READ: Final = 1_000  # Queues, and locks of each kind.
 _MAX_ERROR: Final = 200  # Characters.
 _LIMIT_KEY: Final = re.compile(r"\[.*\]", re.DOTALL)  # It is made from a job's arguments.
-_WORD: Final = re.compile(r"\S{4,}")  # "I/O" and "==" hold no secret.
-_DATA_SIGN: Final = re.compile(r"[/?=@]")
-_UP_TO_HOST: Final = re.compile(r"[^/?=]*(?:://|host=')[\w.-]+(?::\d+)?[/?']?")
 _START: Final = (
     "Start a worker of this queue with this server, database number and namespace: "
     "`fencepost jobs work MODULE:NAME`, or in Django `manage.py fencepost_worker`."
@@ -57,8 +57,10 @@ async def check_work(client: ClientContext, discovery: Discovery) -> list[Findin
                 try:
                     if kind == "jobs":
                         row = await read_queue(client, unescape(stored))
-                        queues.append((row, await read_running(client, row)))
+                        running = await read_running(client, row)
+                        queues.append((row, running))
                         findings += _failures(row, await read_causes(client, row))
+                        findings += await _late_but_moving(client, row, running)
                     elif not locks.is_election(kind, stored):
                         findings += _waiters(await locks.read_holders(client, kind, stored))
                 except (ServerError, ValueError) as error:  # One bad key must not hide the others.
@@ -69,7 +71,7 @@ async def check_work(client: ClientContext, discovery: Discovery) -> list[Findin
     if errors:
         text = f"Some queues or locks were not checked for stuck work: {errors[-1]}"
         fix = "Run `fencepost jobs stats QUEUE` for each queue, and `fencepost locks`."
-        findings.append(Finding("note", "work", text, fix, ("jobs", "locks")))
+        findings.append(Unchecked("note", "work", text, fix, ("jobs", "locks")))
     return findings
 
 
@@ -110,7 +112,7 @@ def _waiting_jobs(row: QueueReport, running: RunningJobs | None, hint: str) -> I
     if row.stuck and row.paused:
         fix = (
             f"Find out why it was paused. If that is resolved, run `fencepost jobs resume {name}`. "
-            "If the queue is retired, purge its jobs."
+            f"If the queue is retired, `fencepost jobs purge {name}` deletes its waiting jobs for good."
         )
         yield symptom("paused queues", row.late, f"{text}, because {row.stuck}.", fix)
     elif row.stuck:
@@ -136,6 +138,30 @@ def _waiting_jobs(row: QueueReport, running: RunningJobs | None, hint: str) -> I
         )
         fix = f"Run `fencepost jobs health {name}` on the worker's host, and read its log."
         yield symptom("blocked queues", row.late, text, fix)
+
+
+async def _late_but_moving(
+    client: ClientContext, row: QueueReport, running: RunningJobs | None
+) -> list[Symptom]:
+    """A planned import looks like a flood, so this stays a note, even beyond ``--max-late``."""
+    if row.stuck or row.late <= MIN_AGE or not running or running.shortest > MIN_AGE:
+        return []
+    sample = await sample_ready(client, row)
+    # The lateness of a queue includes the jobs that wait for a limit, as they are meant to.
+    late = max((wait for _, wait in sample), default=0) if row.limited else row.late
+    if not sample or late <= MIN_AGE:
+        return []
+    [(task, count)] = Counter(task for task, _ in sample).most_common(1)
+    text = (
+        f"Queue {row.queue!r} moves, but is {duration(late)} late, with "
+        f"{row.waiting - row.limited:,} ready. The task {task!r} has {count} of {len(sample)} sampled "
+        f"jobs. The oldest running job, of {running.task!r}, started {duration(running.longest)} ago."
+    )
+    fix = (
+        "If a bulk task delays others, give it its own queue. If a task has become slow, check the "
+        "services that it calls, and add workers only if those can take more."
+    )
+    return [Symptom("note", "late", text, fix, ("jobs",), kind="late queues", rank=(int(late),))]
 
 
 def _waits_for_slots(row: QueueReport) -> bool:
@@ -180,21 +206,11 @@ def _failures(row: QueueReport, causes: list[Cause]) -> Iterator[Symptom]:
 
 def _describe(cause: Cause) -> str:
     """Describe an error for a deploy's log, without SQL, PostgreSQL's values or likely secrets."""
-    error = without_sql(cause.reason).partition("\nDETAIL:")[0]
-    error = _WORD.sub(lambda word: _masked(word[0]), error)
+    error = masked(cause.reason)
     error = error if len(error) <= _MAX_ERROR else f"{error[:_MAX_ERROR]}..."
     when = "" if cause.age is None else f" {duration(cause.age)} ago"
     event = "cannot run" if cause.cannot_run else f"failed{when}"
     return printable(f"Task {cause.task!r} {event}: {error}")
-
-
-def _masked(word: str) -> str:
-    """Hide a URL, path, option or email address. A host stays, unless a password may precede it."""
-    if not _DATA_SIGN.search(word):
-        return word
-    host = None if "@" in word else _UP_TO_HOST.match(word)
-    shown = host[0] if host else ""
-    return word if shown == word else f"{shown}***"
 
 
 def _waiters(holders: list[locks.HolderRow]) -> Iterator[Symptom]:

@@ -241,12 +241,17 @@ async def _rank_ranges(io: Port, queue: QueueContext, state: str) -> list[tuple[
     return [(key, 0, total), (keys.due, delayed, limited)]
 
 
+def due_at(score: float) -> float:
+    """Return the Unix time in a job's score, without the job's priority."""
+    return int(score) % _PRIORITY_STEP / 1000
+
+
 def summarize(
     id: str, state: str, score: float, body: Body, counts: Counts, claim: bytes | None
 ) -> JobSummary:
     """Combine the stored parts of a job."""
     arguments = (*body.args, *(f"{name}={value!r}" for name, value in body.kwargs.items()))
-    at = int(score) % _PRIORITY_STEP / 1000
+    at = due_at(score)
     if state != "running" or claim is None:
         return JobSummary(id, state, at, body.task, arguments, counts)
     epoch, _, since_ms, *_, worker = claim.decode().split(" ")

@@ -19,6 +19,7 @@ from fencepost.jobs.task import stored_id
 from fencepost.jobs.worker.api import MAX_SILENCE
 
 _LIST_WORKERS_FOR: Final = 3600.0
+_SAMPLE: Final = 20  # Jobs, each of which is read whole.
 _MAX_SCANS: Final = 1_000  # Of 1,000 keys each.
 
 
@@ -101,6 +102,23 @@ async def read_running(client: ClientContext, row: QueueReport) -> RunningJobs |
     record = await io.run(commands.read("HGET", queue.keys.bodies, stored_id(id)))
     task = own_call(unpack_for_display(record)).task if record else ""
     return RunningJobs(id, task, *running[id], min(seconds for _, seconds in running.values()))
+
+
+async def sample_ready(client: ClientContext, row: QueueReport) -> list[tuple[str, float]]:
+    """Return the task and the wait of a few jobs from all over the queue that no limit holds back."""
+    io, queue = client.port, queue_context(client, row.queue)
+    ready = row.ready - row.limited
+    if ready <= 0:
+        return []
+    ranks = range(0, ready, math.ceil(ready / _SAMPLE))
+    reads = [commands.with_scores("ZRANGE", queue.keys.ready, rank, rank) for rank in ranks]
+    scores = {id: score for page in await io.all(reads) for id, score in page.items()}
+    jobs = await inspect.read_stored(io, queue, "ready", [*scores]) if scores else {}
+    now = await protocol.server_time_ms(io) / 1000
+    return [
+        (own_call(unpack_for_display(job.record)).task, now - inspect.due_at(scores[id]))
+        for id, job in jobs.items()
+    ]
 
 
 async def polling_namespaces(

@@ -5,6 +5,7 @@ import io
 import json
 import re
 import shlex
+import sqlite3
 
 import pytest
 from click.testing import CliRunner
@@ -63,6 +64,15 @@ def test_feature_that_was_added_without_migrate_is_a_danger(
     configure(FENCEPOST={**settings.FENCEPOST, "OUTBOX": "default"})
     text, passed = doctor()
     assert (passed, "The outbox tables lack" in text) == (False, True)
+
+
+def test_locked_database_ends_the_checks_after_max_late(configure, connect_database, sqlite_url):
+    connect_database(sqlite_url)
+    configure(FENCEPOST={**settings.FENCEPOST, "GUARDS": ["default"]})
+    with contextlib.closing(sqlite3.connect(connection.settings_dict["NAME"])) as backup:
+        backup.executescript("PRAGMA journal_mode = DELETE; BEGIN EXCLUSIVE")
+        text, passed = doctor("--strict", "--max-late", "1s")
+    assert (passed, "warning  locked" in text) == (False, True)
 
 
 @pytest.mark.usefixtures("empty_folder")

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
-import shlex
 from argparse import ArgumentParser
 from dataclasses import asdict, replace
-from typing import Any, Final
+from typing import Any
 
 from django.apps import apps
 from django.conf import settings
@@ -18,16 +16,13 @@ from django.db import connections, router
 
 from fencepost import Client, FencepostError
 from fencepost._core.text import parse_duration, printable
-from fencepost.doctor.deployment import check_client, is_reachable
-from fencepost.doctor.findings import FEATURES, Finding, Level
+from fencepost.doctor.deployment import accepts_jobs, check_client, is_reachable
+from fencepost.doctor.findings import FEATURES, Finding, Level, with_options
 from fencepost.doctor.report import make_report
 from fencepost.integrations.django import clients
 from fencepost.integrations.django.apps import schemas_of
 from fencepost.integrations.django.checks import is_fencepost_backend
 from fencepost.wire.address import Address
-
-# The commands that take a server's address. The others get it from the application.
-_COMMAND: Final = re.compile(r"`(fencepost (?!jobs work)(?:cache|jobs|locks)\b[^`]*)`")
 
 
 class Command(BaseCommand):
@@ -43,7 +38,11 @@ class Command(BaseCommand):
         """Declare the command's options."""
         add = parser.add_argument
         add("--strict", action="store_true", help="Also exit with status 1 on warnings.")
-        add("--max-late", help="Warn about work that has been stuck for longer, such as 5m.")
+        add(
+            "--max-late",
+            help="Warn about work that has been stuck for longer, such as 5m, and wait as long "
+            "for a locked table.",
+        )
         add("--feature", action="append", choices=FEATURES, help="Report only this; repeatable.")
         add("--table", action="append", help="A table that likes write to; repeatable.")
         add("--json", action="store_true", help="Print JSON.")
@@ -55,7 +54,9 @@ class Command(BaseCommand):
             (_, client), *cache_servers = _servers()
             findings = _check_server(client)
             reachable = client if is_reachable(findings) else None
-            findings += _check_databases(options["table"] or [], reachable)
+            findings += _check_databases(
+                options["table"] or [], reachable, max_late, accepts_jobs(findings)
+            )
         except ImportError as error:
             raise CommandError(f"{error}; install fencepost's sql extra") from error
         except (FencepostError, ImproperlyConfigured) as error:
@@ -121,14 +122,13 @@ def _check_server(client: Client) -> list[Finding]:
         where = ["--data", client.location.removeprefix("embedded:")]
     elif isinstance(address := client.endpoint, Address) and address.path and address.db:
         where = ["--url", f"{client.location}?db={address.db}"]
-    options = shlex.join([*where, "--namespace", client.namespace])
-    return [
-        replace(finding, fix=_COMMAND.sub(lambda command: f"`{command[1]} {options}`", finding.fix))
-        for finding in check_client(client, embedded=is_embedded)
-    ]
+    findings = check_client(client, embedded=is_embedded)
+    return with_options(findings, [*where, "--namespace", client.namespace])
 
 
-def _check_databases(tables: list[str], client: Client | None) -> list[Finding]:
+def _check_databases(
+    tables: list[str], client: Client | None, max_late: float | None, can_deliver: bool
+) -> list[Finding]:
     needed = {alias: schemas for alias in connections if (schemas := schemas_of(alias))}
     if not needed:
         text = "No database was checked, because FENCEPOST has no OUTBOX, GUARDS or LIKES."
@@ -145,7 +145,10 @@ def _check_databases(tables: list[str], client: Client | None) -> list[Finding]:
             for table in tables
             if len(needed) == 1 or table not in homes or router.db_for_write(homes[table]) == alias
         ]
-        found = check_database(get_engine(alias), own, client, [each.name for each in schemas])
+        names = [each.name for each in schemas]
+        found = check_database(
+            get_engine(alias), own, client, names, max_late=max_late, can_deliver=can_deliver
+        )
         node = f"database {alias!r}" if len(needed) > 1 else ""
         findings += [replace(finding, node=node) for finding in found]
     return findings
