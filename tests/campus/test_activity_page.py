@@ -87,6 +87,10 @@ async def test_page_names_the_activity_and_keeps_its_text_as_text(api):
         ("地図はhttps://a.example/JR新宿+東口/@35.6", ["https://a.example/JR新宿+東口/@35.6"]),
         ("请访问https://abc商店.中国/a", ["https://abc商店.中国/a"]),
         ("点击https://a.example/b报名10/15截止", ["https://a.example/b"]),
+        ("https://a.example/b، https://b.example।", ["https://a.example/b", "https://b.example"]),
+        ("https://a.example/باريس،_تكساس؟!", ["https://a.example/باريس،_تكساس"]),
+        ("https://a.example/हिन्दी॥", ["https://a.example/हिन्दी"]),
+        ("https://a.example/Col·legi▶️", ["https://a.example/Col·legi"]),
         ("javascript:a() ftp://a.example www.example.org a@example.org https:// http://.", []),
     ],
 )

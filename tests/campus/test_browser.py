@@ -638,7 +638,12 @@ def test_search_edit_and_change_notice_on_a_phone(visit, service: Serve) -> None
         page.wait_for_url("**/?q=kite")
         page.get_by_role("link", name="Edit Kite building").click()
         expect(page.get_by_role("button", name="Save")).to_be_visible()
+        page.wait_for_load_state("load")
         page.get_by_label("Where").fill("W" * 200)
+        page.get_by_label("Description").press_sequentially("Fee: ")
+        page.keyboard.insert_text("W" * 1015)
+        message = page.get_by_label("Description").evaluate("field => field.validationMessage")
+        assert message == "Must have at most 1000 characters, got 1020."
         page.get_by_label("Description").fill("Bring <string>\n" + "W" * 900)
         page.get_by_role("button", name="Save").click()
         expect(page.locator(".card")).to_contain_text("Bring <string>")

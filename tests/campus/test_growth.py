@@ -41,6 +41,7 @@ async def test_copy_is_complete_repeatable_and_never_overwrites(
         await api.delete(f"/api/activities/{deleted}")
         pages = (url, f"{url}/seats", "/api/users/ada/cancellations")
         before = [(await api.get(page)).json() for page in pages]
+        campus(api).authors.set_blocked("tom", True)
         assert "in use" in (await command(*arguments)).output
 
     def interrupt(line):
@@ -64,6 +65,7 @@ async def test_copy_is_complete_repeatable_and_never_overwrites(
     assert in_sql(settings.data) == {13: (2, 2)}
     async with open_app(replace(settings, database=target)) as api:
         assert [(await api.get(page)).json() for page in pages] == before
+        assert campus(api).authors.is_blocked("tom")
         assert await make(api) > deleted
         for path in ("seats/bob", "likes/bob?durability=committed"):
             (await api.put(f"{url}/{path}")).raise_for_status()

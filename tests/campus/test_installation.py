@@ -1,16 +1,27 @@
 """Commands find the database, the server and the namespace that the data folder last used."""
 
 import json
+import re
+import shlex
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from campus.running import command, open_app
-from fencepost import Refused
+from fencepost import ConfigMismatch, Refused
 from fencepost.campus.installation import load_settings, remember
 from fencepost.campus.settings import Settings
+
+
+async def run_as_printed(message):
+    """Run each command in a message, and confirm those that ask."""
+    for printed in re.findall(r"`fencepost ([^`]+)`", str(message)):
+        confirm = ["--yes"] if printed.startswith("likes adopt") else []
+        result = await command(*shlex.split(printed), *confirm)
+        assert result.exit_code == 0, result.output
 
 
 async def test_commands_need_only_the_folder(settings, sqlite_url, server_url):
@@ -25,10 +36,10 @@ async def test_commands_need_only_the_folder(settings, sqlite_url, server_url):
             assert (
                 settings.namespace in (await command("doctor", "--json", "--data", folder)).output
             )
-    with pytest.raises(Refused, match="embedded server still has pending likes"):
+    with pytest.raises(Refused, match="embedded server still has pending likes") as refusal:
         async with open_app(load_settings(data, url=server_url)):
             pass
-    assert (await command("likes", "drain", "--data", data)).exit_code == 0
+    await run_as_printed(refusal.value)
     async with open_app(load_settings(data, url=server_url)) as api:
         assert (await api.get("/api/activities/1")).json()["like_count"] == 1
     assert not settings.sqlite_path.exists()
@@ -54,6 +65,33 @@ async def test_adopted_database_is_remembered_and_the_former_is_unhealthy(
             like = await api.put(f"/api/activities/1/likes/bob{query}")
             assert (like.status_code, copy.name in like.text) == (503, False)
     assert load_settings(settings.data).database == f"sqlite:///{copy}"
+
+
+async def test_printed_adoption_moves_only_this_sites_likes(settings, tmp_path, monkeypatch):
+    settings = replace(settings, data=tmp_path / "my data", flusher=False)
+    neighbour = replace(settings, data=tmp_path / "other", namespace=f"{settings.namespace}-2")
+    for site in (settings, neighbour):
+        async with open_app(site) as api:
+            await api.put("/api/activities/1/likes/ada")
+    restored = tmp_path / "restored.db"
+    with closing(sqlite3.connect(settings.sqlite_path)) as source:
+        source.execute("VACUUM INTO ?", [str(restored)])
+    with closing(sqlite3.connect(restored)) as copy:  # It was restored without fencepost's tables.
+        query = "SELECT name FROM sqlite_master WHERE type = 'table' AND name LIKE 'fencepost_%'"
+        for (table,) in copy.execute(query).fetchall():
+            if not re.search("version_(campus|bookings|details|ends)", table):
+                copy.execute(f"DROP TABLE {table}")
+    moved = replace(settings, database=f"sqlite:///{restored}")
+    # This check comes first, and passes if an early release has recorded no database in the journal.
+    monkeypatch.setattr("fencepost.journal.pairing.checks.Pairing.examine", AsyncMock())
+    with pytest.raises(ConfigMismatch, match="likes of missing ones are lost") as refusal:
+        async with open_app(moved):
+            pass
+    monkeypatch.undo()
+    await run_as_printed(refusal.value)
+    for site in (moved, neighbour):
+        async with open_app(site) as api:
+            assert (await api.get("/api/activities/1")).json()["like_count"] == 1
 
 
 async def test_password_is_not_stored_and_its_absence_is_an_error(tmp_path):

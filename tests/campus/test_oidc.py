@@ -1,5 +1,7 @@
 """OpenID Connect sign-in, ownership of activities, and administrators."""
 
+import re
+import ssl
 import time
 from dataclasses import replace
 
@@ -8,8 +10,8 @@ import pytest
 
 from campus import test_pages
 from campus.provider import new_key
-from campus.running import Forms, open_app
-from fencepost.campus.auth import sessions
+from campus.running import Forms, campus, open_app
+from fencepost.campus.auth import oidc, sessions
 from fencepost.campus.pages.sign_in import user_id
 from fencepost.campus.settings import Settings
 from fencepost.campus.web.forms import user_name
@@ -136,9 +138,66 @@ async def test_log_explains_why_no_admin_entry_matched(api, provider, caplog):
     await sign_in(api, provider, sub="root")
     assert "--admin" not in caplog.text
     await sign_in(api, provider, email="admin@example.org")
-    assert "email_verified=true; use --admin 'sub:ada'" in caplog.text
+    assert re.search("email_verified=true.*If .*, use --admin 'sub:ada'", caplog.text)
     await sign_in(api, provider, sub="bob")
-    assert "'sub:bob', for whom the provider sent no email address" in caplog.text
+    assert "the provider sent no email address" in caplog.text
+    await sign_in(api, provider, sub="bob", email="bob@example.org", email_verified=True)
+    assert "bob" not in caplog.text
+
+
+async def test_certificates_are_shared_until_they_may_have_been_renewed(api, provider, monkeypatch):
+    contexts = []
+
+    def create():
+        contexts.append(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        return contexts[-1]
+
+    monkeypatch.setattr(oidc.httpx2, "create_ssl_context", create)
+    for now, count in ((100, 1), (109, 1), (110, 2)):
+        monkeypatch.setattr(oidc, "monotonic", lambda now=now: now)
+        assert await sign_in(api, provider) == 303
+        assert len(contexts) == count
+        assert campus(api).provider._client.client_kwargs["verify"] is contexts[-1]
+
+
+async def test_only_an_administrator_sees_and_blocks_an_author(api, provider, monkeypatch):
+    monkeypatch.setattr("fencepost.campus.domain.bookings.OPTIONAL_TIMEOUT", 60)
+    author = "/users/auth%7C7%3F"
+    await sign_in(api, provider, sub="auth|7?", name="<b>Tom")
+    await post(api, "/activities", **NEW)
+    for subject in ("auth|7?", "bob"):
+        await sign_in(api, provider, sub=subject)
+        assert "/users/" not in (await api.get("/activities/13")).text
+        assert (await api.get(author)).status_code == 403
+        assert await post(api, author, blocked="1") == 403
+    await sign_in(api, provider, sub="auth|7?", name="<b>Tom")
+    tom = httpx.Cookies(api.cookies)
+    await sign_in(api, provider, sub="root")
+    root = httpx.Cookies(api.cookies)
+    for path in ("/activities/13", "/activities/13/delete"):
+        assert author in Forms((await api.get(path)).text).links
+    page = (await api.get(author)).text
+    assert "&lt;b&gt;Tom" in page
+    assert "/activities/13" in Forms(page).links
+    assert (await api.post(author, data={"blocked": "1"})).status_code == 403
+    assert await post(api, author) == 422
+    for blocked, status in (("1", 403), ("1", 403), ("0", 303)):
+        api.cookies = root
+        assert await post(api, author, blocked=blocked) == 303
+        api.cookies = tom
+        for path in ("/activities", "/activities/13/edit"):
+            assert await post(api, path, **NEW) == status
+        assert await post(api, "/activities/13/seat", act="hold") == 303
+
+
+async def test_block_applies_in_another_process_and_outlasts_an_erasure(api, provider, settings):
+    async with open_app(settings) as other:
+        await sign_in(other, provider)
+        assert await post(other, "/activities", **NEW) == 303
+        await sign_in(api, provider, sub="root")
+        await post(api, "/users/ada", blocked="1")
+        assert (await api.delete("/api/users/ada", headers=SERVICE)).status_code == 204
+        assert await post(other, "/activities", **NEW) == 403
 
 
 async def test_two_tabs_return_to_their_own_pages_and_keep_their_forms(api, provider):
@@ -237,6 +296,7 @@ async def test_name_only_session_and_tokenless_api_are_rejected(settings):
         await test_pages.sign_in(before, "root")
         api.cookies = before.cookies
         assert await signed_in(before)
+        assert (await before.get("/users/ada")).status_code == 403
         assert not await signed_in(api)
         for headers in ({}, {"Authorization": "Bearer "}, {"Authorization": "Bearer None"}):
             assert (await api.get("/api/activities", headers=headers)).status_code == 401

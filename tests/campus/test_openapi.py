@@ -23,6 +23,8 @@ PAGES = {
     ("GET", "/pulse"),
     ("GET", "/likes"),
     ("GET", "/hot"),
+    ("GET", "/users/{user}"),
+    ("POST", "/users/{user}"),
     ("GET", "/likes/more"),
     ("GET", "/activities/{id}"),
     ("GET", "/activities/{id}/calendar.ics"),

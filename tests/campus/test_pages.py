@@ -16,6 +16,7 @@ from campus.running import BASE, Forms, campus, like_state, open_app
 from campus.test_api import Broken, flushed, make
 from fencepost.campus.web import render
 from fencepost.campus.web.render import STATIC
+from fencepost.campus.web.request import read_activity_form
 from fencepost.errors import OutcomeUnknown, Unavailable
 from support.servers.valkey import ServerProcess
 
@@ -123,6 +124,42 @@ async def test_forms_turn_pasted_tabs_into_spaces(page: httpx.AsyncClient) -> No
     await page.post("/activities/13/edit", data=form | {"title": "Tea\t\tonly"})
     assert (await page.get("/api/activities/13")).json()["title"] == "Tea only"
     assert (await page.post("/api/activities", json=new | {"capacity": 9})).status_code == 422
+
+
+@pytest.mark.parametrize(
+    ("text", "stored"),
+    [
+        ("Call \u202a+44 7700\u202c", "Call +44 7700"),
+        ("\u202etxt.exe", "txt.exe"),
+        ("هاتف \u2068+44 7700\u2069", "هاتف \u200e+44 7700"),
+        ("\u202d(44) 7700\u202c هاتف", "\u200f\u200e(44) 7700 هاتف"),
+        ("هاتف \u202a+٤٤ ٧٧\u202c", "هاتف \u200e+\u200e٤٤\u200e \u200e٧٧"),
+        ("هاتف 44 7700", "هاتف 44 7700"),
+    ],
+)
+def test_pasted_number_loses_its_controls_and_keeps_its_order(text: str, stored: str) -> None:
+    form = dict.fromkeys(("title", "place", "description"), text)
+    _, body = read_activity_form(form)
+    assert [body[name] for name in form] == [stored] * 3
+
+
+async def test_forms_take_the_longest_activity_and_return_a_longer_one_whole(
+    page: httpx.AsyncClient,
+) -> None:
+    assert "maxlength" not in (await page.get("/")).text
+    await sign_in(page, "\u2068ada\u2069")
+    letter = "\U0001e900"  # It takes 12 bytes in a form, and in escaped JSON.
+    texts = {"title": letter * 200, "place": letter * 200, "description": letter * 1000}
+    new = texts | {"starts_at": "2150-06-01T18:00Z", "capacity": "9"}
+    assert (await submit(page, "/activities", new)).is_success
+    assert (await page.get("/api/activities/13")).json()["description"] == texts["description"]
+    assert "activity-13" in (await page.get("/", params={"q": f"\u202a{letter}\u202c"})).text
+    form = Forms((await page.get("/")).text).forms["/activities"]
+    for path in ("/activities", "/activities/13/edit"):
+        refused = await page.post(path, data=form | new | {"description": "क" * 2000})
+        assert "at most 1000 characters, got 2000" in refused.text
+        assert "क" * 2000 in refused.text
+        assert "maxlength" not in refused.text
 
 
 @pytest.mark.parametrize("name", ["", "   ", "x" * 65, "a\x07b"])
@@ -490,7 +527,7 @@ async def test_form_of_wrong_type_or_size_is_rejected(page: httpx.AsyncClient) -
     await sign_in(page)
     response = await page.post("/activities/12/like", json={"liked": "1"})
     assert response.status_code == 415
-    assert (await submit(page, "/activities", {"title": "x" * 20_000})).status_code == 413
+    assert (await submit(page, "/activities", {"title": "x" * 70_000})).status_code == 413
     many = {f"f{number}": "" for number in range(50)}
     assert (await submit(page, "/activities", many)).status_code == 400
 

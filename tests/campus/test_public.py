@@ -113,7 +113,7 @@ async def open_routes(api, client):
     """Request every route in every way, and return those that accept or show an activity."""
     before = await state(api)
     csrf = Forms((await client.get("/seats")).text).forms.get("/sign-in", {}).get("csrf", "")
-    fields = test_oidc.NEW | {"csrf": csrf, "liked": "0", "act": "give-back"}
+    fields = test_oidc.NEW | {"csrf": csrf, "liked": "0", "act": "give-back", "blocked": "1"}
     cookies = httpx.Cookies(client.cookies)
     client.follow_redirects = False
     found = set()
@@ -197,12 +197,14 @@ async def test_every_action_leads_to_sign_in_and_back(api):
     own = Forms((await visitor(api).get(PAGE)).text)
     (add,) = [link for link in home.links if "new" in link]
     (header,) = [link for link in own.links if "next=" in link]
-    (seat,) = [link for link in own.links if "/seat" in link]
+    (seat,) = [link for link in own.links if "/seat?" in link]
+    (changes,) = [link for link in home.links if link == "/seats"]
     heart = httpx.URL("/", params=own.forms["/#sign-in"])
     for method, action, back in (
         ("GET", add, "/#new"),
         ("GET", header, PAGE),
         ("GET", seat, seat),
+        ("GET", changes, "/seats"),
         ("GET", heart, f"{PAGE}#activity-12"),
         ("POST", f"{PAGE}/like", PAGE),  # The session of this form has ended.
         ("POST", f"{PAGE}/seat", PAGE),

@@ -26,8 +26,10 @@ from fencepost import AsyncClient, Unavailable
 from fencepost.campus.auth.sessions import load_secret
 from fencepost.campus.connections import open_likes, open_store
 from fencepost.campus.domain.tables import SCHEMA, open_engine
+from fencepost.campus.serve import started_message
 from fencepost.campus.settings import Settings
 from fencepost.campus.startup import check_with_retries
+from fencepost.campus.web.render import zone
 from fencepost.cli import main
 from fencepost.sql import migrations
 from support.process import TESTS, bytecode
@@ -348,6 +350,11 @@ async def test_surviving_process_flushes_likes_of_a_killed_one(serve: Start, dat
         return await asyncio.to_thread(in_sql, data) == {5: (20, 20)}
 
     await eventually(written)
+
+
+def test_start_up_line_names_the_time_zone() -> None:
+    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
+        assert f"times in {zone().key};" in started_message(Settings(), listener)
 
 
 # -- start-up errors

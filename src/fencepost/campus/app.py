@@ -12,7 +12,7 @@ from starlette.types import ASGIApp
 
 from fencepost.campus.api.openapi import OPERATIONS
 from fencepost.campus.api.operations import routes
-from fencepost.campus.pages import board, calendar, hot, seats, sign_in
+from fencepost.campus.pages import author, board, calendar, hot, seats, sign_in
 from fencepost.campus.pages.sign_in import shareable
 from fencepost.campus.settings import Settings
 from fencepost.campus.startup import open_campus
@@ -31,6 +31,7 @@ PAGES = [
     Route("/activities/{id}/like", shareable(board.like), methods=["POST"]),
     Route("/activities/{id}/edit", shareable(board.edit), methods=["GET", "POST"]),
     Route("/activities/{id}/delete", shareable(board.delete), methods=["GET", "POST"]),
+    Route("/users/{user}", author.author, methods=["GET", "POST"]),
     Route("/hot", shareable(hot.hot)),
     Route("/activities/{id}/seat", shareable(seats.seat), methods=["GET", "POST"]),
     Route("/seats", shareable(seats.seats)),

@@ -21,6 +21,7 @@ from fencepost._core import platforms
 from fencepost.campus.connections import likes_of
 from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.health import SCHEMAS
+from fencepost.campus.installation import command_line
 from fencepost.errors import Refused, Unavailable
 from fencepost.server import start
 from fencepost.server.restore import require_closed
@@ -95,7 +96,10 @@ async def _save_pending_likes(settings: Settings, report: Report) -> None:
             if pending := (await likes.backlog()).items:
                 report(f"Saving the pending likes of {pending:,} activities")
                 if await likes.drain(_DRAIN_TIMEOUT):
-                    raise Unavailable("likes are still pending; run `fencepost likes drain` first")
+                    drain = command_line(
+                        "likes drain", data=settings.data, namespace=settings.namespace
+                    )
+                    raise Unavailable(f"likes are still pending; run {drain} first")
 
 
 def _has_rows(connection: Connection, table: Table) -> bool:

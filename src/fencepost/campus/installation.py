@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,14 +31,29 @@ def load_settings(data: Path, **options: Any) -> Settings:
     return replace(settings, url=None) if settings.url == installation.EMBEDDED else settings
 
 
+def command_line(command: str, **options: object) -> str:
+    """Return a command for a message. A password appears as ``***``, for the reader to fill in."""
+    words = [
+        f"--{name} {shlex.quote(installation.masked(str(value)))}"
+        for name, value in options.items()
+    ]
+    return f"`fencepost {command} {' '.join(words)}`"
+
+
 def remember(settings: Settings) -> None:
     """Record settings that are known to work, and log what they replace."""
     data, before = settings.data, installation.read(settings.data)
     if before.namespace not in (None, settings.namespace):
         log.warning(
             "%s belongs to the namespace %r, whose pending likes and jobs this process does not"
-            " see. To use %r from now on, drain them and delete %s",
-            *(data, before.namespace, settings.namespace, data / installation.RECORD),
+            " see. If %r is a mistake or a separate site, correct --namespace or --data. If it"
+            " replaces that namespace, stop campus, run %s, and delete %s. The folder then forgets"
+            " its server and database, so pass their URLs at the next start",
+            data,
+            before.namespace,
+            settings.namespace,
+            command_line("likes drain", data=data, namespace=before.namespace),
+            data / installation.RECORD,
         )
         return
     database = installation.stored_database(data, settings.database)

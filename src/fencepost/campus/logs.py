@@ -14,6 +14,11 @@ log: Final = logging.getLogger("fencepost.campus")
 RECORDS_PER_MINUTE: Final = 10
 
 
+def first_line(error: BaseException) -> str:
+    """Return an error without its details, in which a database can quote a user's row."""
+    return str(error).partition("\n")[0]
+
+
 class RateLimit(logging.Filter):
     """Passes at most ``RECORDS_PER_MINUTE`` records from each logging statement."""
 

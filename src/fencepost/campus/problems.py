@@ -16,7 +16,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 
-from fencepost.campus.logs import log
+from fencepost.campus.logs import first_line, log
 from fencepost.errors import (
     ConfigMismatch,
     FencepostError,
@@ -149,6 +149,14 @@ def unchanged(error: FencepostError) -> Problem:
     return retry_later("unavailable", "Activities can be read, but not changed right now.")
 
 
+def not_erased(error: Exception) -> Problem:
+    """Return the problem for an erasure that failed after any number of its steps."""
+    log.warning("an erasure is incomplete: %r", first_line(error))
+    problem = retry_later("outcome-unknown", "Some of the user's data may remain.")
+    problem.advice = "Repeat the request until it returns 204. The server log has the cause."
+    return problem
+
+
 def from_database(error: BaseException | None) -> bool:
     """Return whether an error originates in SQL. The library wraps such errors in its own types."""
     while error is not None and not isinstance(error, SQLAlchemyError):
@@ -170,7 +178,7 @@ def to_problem(error: BaseException) -> Problem:
                 "outcome-unknown", "A reply from the cache server or the database was lost."
             )
         case _ if from_database(error):
-            log.warning("the database failed: %r", _first_line(error))
+            log.warning("the database failed: %r", first_line(error))
             return retry_later("database-unavailable", "The request could not be completed.")
         case ConfigMismatch():
             # The error names databases, so only the log gets it.
@@ -213,7 +221,3 @@ def retry_later(slug: str, detail: str, seconds: float = 1.0) -> Problem:
     """Return a problem with a ``Retry-After`` header."""
     after = max(1, math.ceil(seconds))
     return Problem(slug, detail, headers={"Retry-After": str(after)}, extra={"retry_after": after})
-
-
-def _first_line(error: BaseException) -> str:
-    return str(error).partition("\n")[0]

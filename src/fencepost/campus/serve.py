@@ -17,9 +17,10 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fencepost._core.background import BackgroundThread
 from fencepost.campus.app import create_app
-from fencepost.campus.logs import log, rate_limited_logging
+from fencepost.campus.logs import first_line, log, rate_limited_logging
 from fencepost.campus.settings import bracketed
 from fencepost.campus.web.connection import HttpProtocol
+from fencepost.campus.web.render import zone
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.server.installation import masked
 
@@ -79,7 +80,7 @@ def listen(settings: Settings) -> socket.socket:
     except OSError as error:
         address = f"{bracketed(settings.host)}:{settings.port}"
         if error.errno == errno.EADDRINUSE:
-            hint = "stop the program that uses it, or pass another --port (make serve PORT=…)"
+            hint = "if an earlier campus uses it, stop that. Otherwise pass another --port (make serve PORT=…)"
             raise CannotServe(f"{address} is taken: {hint}") from error
         reason = (error.strerror or str(error)).partition(" (while")[0]  # Omit the address.
         raise CannotServe(f"cannot listen on {address}: {reason}") from error
@@ -95,8 +96,7 @@ def serve_on(listener: socket.socket, settings: Settings, hook: ServingHook) -> 
         with rate_limited_logging(), asyncio.Runner(loop_factory=_loop_factory()) as runner:
             return runner.run(_serve(listener, settings, hook))
     except SQLAlchemyError as error:
-        first_line = str(error).partition("\n")[0]
-        reason = "; ".join([first_line, *getattr(error, "__notes__", ())])
+        reason = "; ".join([first_line(error), *getattr(error, "__notes__", ())])
         raise CannotServe(f"cannot use the database: {reason}") from error
     except FencepostError as error:
         from_sql = isinstance(error.__cause__, SQLAlchemyError)
@@ -133,11 +133,12 @@ async def _serve(listener: socket.socket, settings: Settings, hook: ServingHook)
 
 
 def started_message(settings: Settings, listener: socket.socket) -> str:
-    """Return the line that announces the service's URL."""
+    """Return the line that announces the service's URL and time zone."""
     server = f"server at {masked(settings.url)}" if settings.url else "embedded server"
     return (
         f"campus is on http://{bracketed(settings.host)}:{listener.getsockname()[1]}"
-        f"{settings.root_path} (data in {settings.data}, likes on the {server}; Ctrl-C stops it)"
+        f"{settings.root_path} (data in {settings.data}, likes on the {server}, times in {zone()};"
+        " Ctrl-C stops it)"
     )
 
 

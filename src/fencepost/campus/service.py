@@ -7,17 +7,19 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
 
 from fencepost import AsyncClient
 from fencepost.campus.auth.sessions import Sessions
 from fencepost.campus.domain.activities import Activity, Cursor, NewActivity
+from fencepost.campus.domain.authors import Authors
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.periodic import PeriodicTasks
 from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.logs import log
 from fencepost.campus.metrics.registry import Metrics
-from fencepost.campus.problems import from_database, not_durable, retry_later, unchanged
+from fencepost.campus.problems import from_database, not_durable, not_erased, retry_later, unchanged
 from fencepost.errors import (
     ConfigMismatch,
     FencepostError,
@@ -71,6 +73,7 @@ class Campus:
     settings: Settings
     engine: Engine
     activities: Catalogue
+    authors: Authors
     client: AsyncClient
     likes: AsyncLikes
     sessions: Sessions
@@ -226,6 +229,20 @@ class Campus:
         if not removed:
             raise UnknownItem(f"there is no activity {activity_id}")
         await self.reservations.bookings.activity_deleted()
+
+    async def erase(self, user: str) -> None:
+        """Remove what is stored about a user, except a block. Their activities lose the organiser.
+
+        Raises:
+            Problem: Some data may remain (503). Calling again removes it.
+        """
+        try:
+            await self.likes.forget_user(user)
+            await self.reservations.erase(user)
+            # A repeated call would no longer know which cached activities have this organiser.
+            await self.activities.clear()
+        except (FencepostError, SQLAlchemyError) as error:
+            raise not_erased(error) from error
 
     async def outage(self) -> FencepostError | None:
         """Return the error that makes Redis unavailable, or None if it responds.

@@ -14,12 +14,13 @@ from starlette.concurrency import run_in_threadpool
 from fencepost.campus.auth.sessions import Sessions, load_secret
 from fencepost.campus.connections import open_client, open_likes, open_store, stored_shards
 from fencepost.campus.domain.activities import Activities
+from fencepost.campus.domain.authors import Authors
 from fencepost.campus.domain.catalogue import Catalogue
 from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.domain.samples import samples
 from fencepost.campus.domain.tables import open_engine, use_wal
 from fencepost.campus.health import PROBE_TIMEOUT, SCHEMAS
-from fencepost.campus.installation import remember
+from fencepost.campus.installation import command_line, remember
 from fencepost.campus.logs import log
 from fencepost.campus.service import Campus
 from fencepost.campus.web.render import zone
@@ -80,7 +81,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
         stack.push_async_callback(client.aclose)
         await client.command("PING")  # Report a wrong address at start-up.
         likes = open_likes(client, store, embedded=settings.url is None, shards=shards)
-        await _require_own_database(client, likes, is_new=shards is None)
+        await _require_own_database(settings, client, likes, is_new=shards is None)
         await run_in_threadpool(use_wal, engine)
         await run_in_threadpool(_upgrade_tables, engine)
         await check_with_retries(likes, finish_upgrade=finish_upgrade)
@@ -94,6 +95,7 @@ async def open_campus(settings: Settings) -> AsyncIterator[Campus]:
             reservations=reservations,
             settings=settings,
             activities=Catalogue(table, client),
+            authors=Authors(engine),
             client=client,
             likes=likes,
             sessions=Sessions(secret, settings),
@@ -129,13 +131,20 @@ def _upgrade_tables(engine: Engine) -> None:
         migrations.upgrade(engine, *SCHEMAS)
     except SQLAlchemyError as error:
         error.add_note(
-            "if this role may not create tables, run `fencepost db upgrade --campus` with one that"
-            " may, and grant this role access to the new campus_* and fencepost_* tables"
+            "if this role may not create tables, run `fencepost db upgrade --campus --database URL`"
+            " with one that may, and grant this role access to the new campus_* and fencepost_*"
+            " tables"
         )
         raise
 
 
-async def _require_own_database(client: AsyncClient, likes: AsyncLikes, *, is_new: bool) -> None:
+async def _require_own_database(
+    settings: Settings,
+    client: AsyncClient,
+    likes: AsyncLikes,
+    *,
+    is_new: bool,
+) -> None:
     """Refuse a database that does not belong with the server. It need not have any tables."""
     try:
         await engine_of(likes).shards.owner.examine(client.port)
@@ -143,10 +152,20 @@ async def _require_own_database(client: AsyncClient, likes: AsyncLikes, *, is_ne
         if isinstance(error, ConfigMismatch) or not is_new:
             raise
     if is_new and (pending := (await likes.backlog()).items):
+        database = settings.database or f"sqlite:///{settings.sqlite_path}"
+        upgrade = command_line("db upgrade --campus", database=database)
+        adopt = command_line(
+            "likes adopt",
+            data=settings.data,
+            url=settings.url or installation.EMBEDDED,
+            database=database,
+            namespace=settings.namespace,
+        )
         raise ConfigMismatch(
-            f"{pending} activities have pending likes for another database; correct the database "
-            "URL, or use another namespace. To save them here, run `fencepost db upgrade --campus` "
-            "and `fencepost likes adopt`"
+            f"{pending} activities have pending likes for another database. If the database URL is"
+            " wrong, correct it. If this is a separate site, give it its own --data and --namespace."
+            " If this database replaces the other one, first restore the activities into it, because"
+            f" the likes of missing ones are lost. Then run {upgrade} and {adopt}"
         )
 
 
@@ -165,9 +184,15 @@ async def _require_drained_embedded(
         async with open_client(replace(settings, url=None)) as client:
             pending = (await open_likes(client, store, shards=shards).backlog()).items
     if pending and settings.url != server.url:
+        drain = command_line(
+            "likes drain",
+            data=settings.data,
+            url=installation.EMBEDDED,
+            namespace=settings.namespace,
+        )
         raise Refused(
-            f"the embedded server still has pending likes of {pending} activities; run `fencepost"
-            f" likes drain --data {settings.data} --url embedded` before you change the server"
+            f"the embedded server still has pending likes of {pending} activities; run {drain}"
+            " before you change the server"
         )
 
 

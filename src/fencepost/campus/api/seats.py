@@ -1,4 +1,4 @@
-"""The API for seats and reminders."""
+"""The API for seats and reminders, and for erasing their user."""
 
 from __future__ import annotations
 
@@ -56,6 +56,11 @@ async def list_cancellations(request: Request) -> Response:
     rows = await bookings.cancellations(path_user(request), page_limit(request))
     items = [schemas.Cancellation(row.activity_id, row.title, row.starts_at) for row in rows]
     return JsonResponse(schemas.Cancellations(items))
+
+
+async def erase_user(request: Request) -> Response:
+    await campus_of(request).erase(path_user(request))
+    return Response(status_code=204)
 
 
 _SEAT: Final = "/api/activities/{id}/seats/{user}"
@@ -135,5 +140,13 @@ OPERATIONS: Final = [
         ),
         query=("limit",),
         fails=_FAILS,
+    ),
+    Operation(
+        "DELETE",
+        "/api/users/{user}",
+        erase_user,
+        "Erase a user's likes, seats, reminders, notices, name and authorship (idempotent)",
+        Success(204, "The user is erased, or was unknown. Activities and a block stay.", media=""),
+        fails=("invalid-input", "outcome-unknown"),
     ),
 ]

@@ -7,12 +7,14 @@ imported only when a provider is configured.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import re
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
+from time import monotonic
 from typing import Any, Final
 
 import httpx2
@@ -36,11 +38,13 @@ _FLOWS_MAX: Final = 5  # More cookies could exceed a proxy's limit on request he
 _ID_TOKEN_COOKIE: Final = "campus_id_token"  # noqa: S105 - a cookie's name
 _ID_TOKEN_MAX: Final = 2000  # By default, nginx allows 4 KiB for all headers of a response.
 _SUBJECT_MAX: Final = 255  # From OpenID Connect Core, section 2.
+_CERTIFICATES_TTL: Final = 10  # Seconds until a renewed CA file is used.
+_EMAIL: Final = re.compile(r"\S*@\S*")
 
 
 @dataclass(frozen=True)
 class SignIn:
-    """A completed sign-in. ``claimed_email`` may be unverified, so it is only for the log."""
+    """A completed sign-in. ``claimed_email`` may be unverified, so it grants nothing."""
 
     identity: Identity
     claimed_email: str
@@ -55,6 +59,8 @@ class Provider:
         self._issuer = str(settings.oidc_issuer).rstrip("/")
         self._signer = URLSafeTimedSerializer(secret, salt="campus.sign-in")
         self._throttle = Throttle("OpenID Connect sign-in")
+        self._certificates_until = 0.0
+        self._certificates_lock = asyncio.Lock()
         self._client: StarletteOAuth2App = OAuth().register(
             "provider",
             client_id=settings.oidc_client_id,
@@ -113,7 +119,8 @@ class Provider:
         except httpx2.HTTPError as error:
             raise _unavailable(error) from error
         except (AuthlibBaseError, JoseError, ValueError) as error:
-            log.warning("OpenID Connect sign-in was rejected: %r", str(error)[:200])
+            reason = _EMAIL.sub("ADDRESS", str(error)[:200])  # A provider can name the account.
+            log.warning("OpenID Connect sign-in was rejected: %r", reason)
             self._throttle.record_failure(request)
             raise Problem(
                 "forbidden",
@@ -168,11 +175,20 @@ class Provider:
         )
         return str(logout["url"])
 
+    async def _load_certificates(self) -> None:
+        """Share one TLS context. Otherwise each of Authlib's clients parses all CA certificates."""
+        async with self._certificates_lock:
+            if monotonic() >= self._certificates_until:
+                context = await asyncio.to_thread(httpx2.create_ssl_context)
+                self._client.client_kwargs["verify"] = context
+                self._certificates_until = monotonic() + _CERTIFICATES_TTL
+
     async def _discover(self) -> None:
         """Load the provider's metadata, which Authlib caches, and check its issuer."""
         try:
+            await self._load_certificates()
             issuer = (await self._client.load_server_metadata()).get("issuer")
-        except (httpx2.HTTPError, AuthlibBaseError, ValueError) as error:
+        except (httpx2.HTTPError, AuthlibBaseError, OSError, ValueError) as error:
             raise _unavailable(error) from error
         if str(issuer).rstrip("/") != self._issuer:
             raise _unavailable(

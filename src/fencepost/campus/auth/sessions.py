@@ -146,21 +146,21 @@ class Sessions:
         return by_email or f"sub:{identity.subject}" in self._admins
 
     def log_admin_mismatch(self, session: Session, claimed_email: str) -> None:
-        """Log why no ``--admin`` entry matches a person who has just signed in."""
+        """Log why no ``--admin`` entry matches a sign-in, without naming an ordinary member."""
         if not self._admins or session.identity is None or self.is_admin(session):
             return
-        entry = f"sub:{session.identity.subject}"
         if claimed_email.lower() in self._admins:
             reason = "the provider did not send email_verified=true"
             log.warning(
-                "--admin %r did not match, because %s; use --admin %r if this is that person",
-                claimed_email,
+                "--admin %r did not match, because %s. Somebody else may have claimed the address."
+                " If the provider lists the subject %r for that administrator, use --admin %r",
+                claimed_email.lower(),
                 reason if claimed_email.isascii() else "the address is not ASCII",
-                entry,
+                session.identity.subject,
+                f"sub:{session.identity.subject}",
             )
-        else:
-            email = f"the address {claimed_email!r}" if claimed_email else "no email address"
-            log.info("no --admin entry matches %r, for whom the provider sent %s", entry, email)
+        elif not claimed_email and not all(name.startswith("sub:") for name in self._admins):
+            log.info("the provider sent no email address, so only --admin sub:SUBJECT can match")
 
     def check_bearer(self, request: HTTPConnection) -> None:
         """Raise a 401 or 429 problem unless a token is configured and the request carries it."""
@@ -222,7 +222,8 @@ def _read_secret(path: Path) -> str:
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as file:
         if os.fstat(file.fileno()).st_mode & 0o077:
             raise Refused(
-                f"{path} is readable by other users; chmod 600 it, or delete it to sign everyone out"
+                f"{path} is readable by other users, who could forge sessions with it. If nobody"
+                " else can have read it, chmod 600 it. Otherwise delete it, which signs everyone out"
             )
         secret = file.read().strip()
     if len(secret) < 32:

@@ -7,6 +7,8 @@ installation.
 ``reservations`` holds seats with the SQL in ``seats``. ``bookings`` lists their holders, and
 ``change_notices`` tells them of changes. ``periodic`` has the leader's tasks.
 
+``authors`` describes and blocks those who post, and ``erasure`` is the SQL that erases a user.
+
 ``tables`` has its migrations in ``revisions``. Those of ``booking_tables``, ``detail_tables`` and
 ``end_tables`` are in ``booking_revisions``, ``detail_revisions`` and ``end_revisions``.
 """

@@ -24,7 +24,7 @@ cancellations = Table(
     Column("starts_at", UtcDateTime, nullable=False, index=True),
 )
 
-# The names of people with a seat, since an OpenID Connect subject means nothing to an organiser.
+# The names of seat holders and authors, since an OpenID Connect subject means nothing to a reader.
 people = Table(
     "campus_people",
     metadata,

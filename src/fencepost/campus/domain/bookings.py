@@ -16,6 +16,7 @@ from sqlalchemy import delete, func, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
 
+from fencepost._core.keys import cache_keys, cache_prefix
 from fencepost._core.text import printable
 from fencepost.campus.domain import change_notices
 from fencepost.campus.domain.booking_tables import cancellations, people
@@ -23,7 +24,7 @@ from fencepost.campus.domain.catalogue import CACHE_LIMITS
 from fencepost.campus.domain.change_notices import ChangeNotice
 from fencepost.campus.domain.seats import find as find_seat
 from fencepost.campus.domain.tables import USER_MAX, activities, seats
-from fencepost.campus.logs import log
+from fencepost.campus.logs import first_line, log
 from fencepost.errors import FencepostError
 from fencepost.sql.dialects import upsert
 from fencepost.sql.transactions import transact
@@ -73,6 +74,7 @@ class Bookings:
     """Reads bookings from ``engine``, and caches the board's part of them on ``client``."""
 
     def __init__(self, client: AsyncClient, engine: Engine) -> None:
+        self._client = client
         self._engine = engine
         self._counts: AsyncCache[list[int]] = client.cache(
             "seats", type=list[int], ttl=COUNTS_TTL, **CACHE_LIMITS
@@ -99,7 +101,7 @@ class Bookings:
         """Return ``held`` or ``taken``, or None if the user has no seat or SQL is unavailable."""
         work = partial(find_seat, activity_id=activity_id, user=user)
         read = asyncio.to_thread(transact, self._engine, work, write=False)
-        seat = await _optional("reading the visitor's seat", read)
+        seat = await _optional("reading the visitor's seat", read, user)
         if seat is None or (seat.until and seat.until <= datetime.now(UTC)):
             return None
         return seat.state
@@ -112,8 +114,21 @@ class Bookings:
         """Make the board show the free seat, and drop the user's notice of a change."""
         await asyncio.gather(
             self.seats_changed(),
-            _optional("refreshing the notices", self._changes.invalidate(user)),
+            _optional("refreshing the notices", self._changes.invalidate(user), user),
         )
+
+    async def user_erased(self, user: str) -> None:
+        """Make the board show the free seats, and delete each cache key that names the user.
+
+        Raises:
+            FencepostError: Some keys may remain.
+        """
+        await self.seats_changed()
+        for cache in (self._notices, self._changes):
+            # invalidate() would leave a key that names the user, as each dismissal has done. A load
+            # in progress cannot store its result, because its lease is deleted too.
+            keys = cache_keys(cache_prefix(self._client.namespace, cache.name), user)
+            await self._client.command("UNLINK", *keys.all)
 
     async def holders(self, activity_id: int, start: str, limit: int) -> list[Any]:
         """Return the ``user_id``, ``name`` and ``state`` of seats, from the user ``start`` on."""
@@ -125,15 +140,17 @@ class Bookings:
         return await run_in_threadpool(self._rows, query.order_by(seats.c.user_id).limit(limit))
 
     async def record_name(self, user: str, name: str) -> None:
-        """Store the name that organisers see, if the user has a seat."""
+        """Store the name that organisers and administrators see, if the user has a seat or post."""
+        has_seat = select(seats).filter_by(user_id=user).exists()
+        has_posted = select(activities).filter_by(organiser=user).exists()
 
         def work(connection: Connection) -> None:
-            if connection.scalar(select(seats.c.state).where(seats.c.user_id == user).limit(1)):
+            if connection.scalar(select(has_seat | has_posted)):
                 row = {"user_id": user, "name": printable(name)[:USER_MAX]}
                 connection.execute(upsert(connection, people, ["user_id"], ["name"]), row)
 
         write = asyncio.to_thread(transact, self._engine, work, write=True)
-        await _optional("storing a display name", write)
+        await _optional("storing a display name", write, user)
 
     async def cancellations(self, user: str, limit: int = _NOTICES_SHOWN) -> list[Cancellation]:
         """Return a user's cancellation notices from SQL, soonest first."""
@@ -161,7 +178,7 @@ class Bookings:
         await run_in_threadpool(
             transact, self._engine, lambda connection: connection.execute(query), write=True
         )
-        await _optional("refreshing the notices", self._notices.invalidate(user))
+        await _optional("refreshing the notices", self._notices.invalidate(user), user)
 
     async def changes(self, user: str) -> list[ChangeNotice]:
         """Return a user's change notices from SQL, soonest first."""
@@ -183,7 +200,7 @@ class Bookings:
             change_notices.dismiss, activity_id=activity_id, user=user, change_id=change_id
         )
         await run_in_threadpool(transact, self._engine, work, write=True)
-        await _optional("refreshing the notices", self._changes.invalidate(user))
+        await _optional("refreshing the notices", self._changes.invalidate(user), user)
 
     def _load_changes(self, user: str) -> list[ChangeNotice]:
         since = datetime.now(UTC) - _KEPT_AFTER_START
@@ -208,13 +225,15 @@ async def _for_board(
     cache: AsyncCache[list[T]], key: str, load: Callable[[], list[T]], cached: bool
 ) -> list[T]:
     read = cache.get(key, load, tags=(_ALL,)) if cached else asyncio.to_thread(load)
-    return await _optional(f"reading the board's {cache.name}", read) or []
+    return await _optional(f"reading the board's {cache.name}", read, key) or []
 
 
-async def _optional(action: str, work: Awaitable[T]) -> T | None:
+async def _optional(action: str, work: Awaitable[T], key: str = "") -> T | None:
+    """Return the result, or log a failure. The log omits ``key``, which may be a user's id."""
     try:
         async with asyncio.timeout(OPTIONAL_TIMEOUT):
             return await work
     except (FencepostError, SQLAlchemyError, TimeoutError) as error:
-        log.warning("%s failed: %r", action, error)
+        reason = first_line(error).replace(repr(key), "the key")
+        log.warning("%s failed: %s(%r)", action, type(error).__name__, reason)
         return None

@@ -131,7 +131,7 @@ notices = Table(
     Index("ix_campus_notices_by_user", "user_id", "sent_at", "activity_id"),
 )
 
-# Markers of one-time initialisation, such as inserting the samples.
+# Markers, such as that the samples have been inserted or that an author is blocked.
 once = Table("campus_once", metadata, Column("name", exact_string(40), primary_key=True))
 
 SCHEMA = migrations.Schema("campus", metadata.sorted_tables, Path(__file__).parent / "revisions")
@@ -160,6 +160,7 @@ def open_engine(settings: Settings) -> Engine:
         pool_pre_ping=not is_sqlite,
         # A SQLite connection loses its page cache whenever another connection writes.
         pool_use_lifo=True,
+        hide_parameters=True,  # Otherwise a logged error would have users' ids and names.
     )
     if is_sqlite:
         event.listen(engine, "connect", _prepare_sqlite)

@@ -27,6 +27,7 @@ from fencepost.campus.domain.activities import Activity
 from fencepost.campus.domain.edits import EditConflict, digest
 from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.pages import calendar
+from fencepost.campus.pages.author import require_unblocked
 from fencepost.campus.problems import KINDS, Problem, to_problem
 from fencepost.campus.service import Card, Page
 from fencepost.campus.web import fragments, render
@@ -253,6 +254,7 @@ async def _failed_like(visit: Visit, activity_id: int, problem: Problem) -> Resp
 async def create(request: Request) -> Response:
     visit = require_access(request)
     form = await visit.form()
+    await require_unblocked(visit)
     draft, body = read_activity_form(form)
     # Hash the whole form: going back and submitting different values creates another activity.
     request_id = hashlib.sha256(repr(sorted(form.items())).encode()).hexdigest()
@@ -263,6 +265,8 @@ async def create(request: Request) -> Response:
         return await render_board(
             visit, status=problem.status, draft=draft, errors=by_field(problem)
         )
+    if organiser and (identity := visit.session.identity):
+        await visit.campus.reservations.bookings.record_name(organiser, identity.display_name)
     return await redirect_to_activity(visit, activity, "created")
 
 
@@ -304,6 +308,7 @@ async def edit(request: Request) -> Response:
     if visit.name is None:
         return ask_for_name(request, "name-to-edit", position)
     activity = await _editable(visit, activity_id)
+    await require_unblocked(visit)
     show_form = partial(visit.reply, "edit.html", activity=activity, position=position)
     if request.method != "POST":
         shown = {name: digest(getattr(activity, name)) for name in FIELDS}

@@ -185,6 +185,7 @@ async def seats(request: Request) -> Response:
         cancelled=await visit.campus.reservations.bookings.cancellations(visit.name),
         changed=await visit.campus.reservations.bookings.changes(visit.name),
         now=now,
+        user=visit.name,
     )
 
 

@@ -45,6 +45,15 @@ if (duration > 0) {
   });
 }
 
+// Hold back a text that is too long. The server would return it with the same message, unless it
+// exceeds the limit of a request. Both count code points.
+document.addEventListener("input", ({ target }) => {
+  const { max } = target.dataset;
+  if (!max) return;
+  const count = [...target.value.replace(/[\u202a-\u202e\u2066-\u2069]/g, "").trim()].length;
+  target.setCustomValidity(count > max ? `Must have at most ${max} characters, got ${count}.` : "");
+});
+
 // A hidden page does not poll. It catches up once it is visible again.
 document.addEventListener("htmx:beforeRequest", (event) => {
   if (document.hidden && event.detail.pathInfo.requestPath.endsWith("/pulse")) event.preventDefault();

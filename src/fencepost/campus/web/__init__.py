@@ -3,5 +3,6 @@
 A request passes through ``connection`` and ``middleware``. ``request`` holds a page's context, and
 ``forms`` validates input. ``render`` fills templates, ``fragments`` caches their common parts, and
 ``paths`` handles the URL prefix.
-``links`` finds the web addresses in a description, and ``calendar_file`` writes iCalendar files.
+``pasted`` cleans pasted text, ``links`` finds the web addresses in a description, and
+``calendar_file`` writes iCalendar files.
 """

@@ -21,6 +21,7 @@ from fencepost.campus.domain.detail_tables import DESCRIPTION_MAX
 from fencepost.campus.domain.seats import ReminderRule
 from fencepost.campus.domain.tables import TEXT_MAX, USER_MAX, ZONE_MAX
 from fencepost.campus.problems import Problem, from_database, invalid
+from fencepost.campus.web.pasted import without_controls
 from fencepost.errors import Refused
 from fencepost.jobs.cron.expression import zone_of
 from fencepost.likes import DURABILITIES, Durability
@@ -198,7 +199,7 @@ def description(value: object) -> str:
 
 def optional_text(fields: Mapping[str, str], name: str) -> str:
     """Return a form or query field as words separated by single spaces. It may be absent."""
-    words = " ".join(fields.get(name, "").split())
+    words = " ".join(without_controls(fields.get(name, "")).split())
     try:
         return text(words) if words else ""
     except InvalidValue as error:

@@ -6,6 +6,7 @@ Jinja's ``urlize`` does not fit, because it also links email addresses and bare 
 from __future__ import annotations
 
 import re
+import unicodedata
 from typing import Final
 
 from markupsafe import Markup
@@ -25,13 +26,27 @@ _GOES_ON: Final = rf"[\w/()%+.-]*(?:\.[A-Za-z]|&\w+=|/@)|{_CJK}+(?:\.{_CJK}+)?/[
 _BEFORE_CJK: Final = rf"(?=[,;!]?{_CJK})(?!{_GOES_ON})"
 _HOST_ONLY: Final = rf"{_SCHEME}(?ai:[\w.-]+\.(?:[a-z]{{2,}}|\d+)(?::\d+)?){_BEFORE_CJK}"
 _BETWEEN_WORDS: Final = rf"(?<={_CJK}){_SCHEME}(?:(?!{_CJK}){_PART})+(?<=[0-9A-Za-z)]){_BEFORE_CJK}"
-_WHOLE: Final = rf"{_SCHEME}{_PART}+(?<![.,;:!?'*])"  # Final punctuation belongs to the sentence.
+_WHOLE: Final = rf"{_SCHEME}{_PART}+"
 _ADDRESS: Final = re.compile(f"({_HOST_ONLY}|{_BETWEEN_WORDS}|{_WHOLE})")
+_EMOJI_SELECTOR: Final = "\ufe0f"  # Unicode counts it as a mark.
 _LINK: Final = Markup('<a href="{0}" rel="nofollow noopener">{0}</a>')
 
 
 def linkify(text: str) -> Markup:
     """Escape the text, and make a link of each ``http`` or ``https`` address in it."""
     parts = _ADDRESS.split(text)
-    parts[1::2] = map(_LINK.format, parts[1::2])
+    parts[1::2] = map(_link, parts[1::2])
     return Markup().join(parts)
+
+
+def _link(text: str) -> Markup:
+    """Link an address without its final punctuation, which belongs to the sentence."""
+    address = text.rstrip("".join(filter(_is_punctuation, text)))
+    return _LINK.format(address) + text.removeprefix(address)
+
+
+def _is_punctuation(char: str) -> bool:
+    """Outside ASCII, everything but a letter, its marks and a digit counts as punctuation."""
+    if char.isascii():
+        return char in ".,;:!?'*"
+    return char == _EMOJI_SELECTOR or unicodedata.category(char)[0] not in "LMN"

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fencepost.campus.service import Campus
     from fencepost.campus.settings import Settings
 
-BODY_MAX: Final = 16 * 1024
+BODY_MAX: Final = 64 * 1024  # An activity has 1,400 characters, and an escaped one up to 12 bytes.
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _PROTECTED_PATHS: Final = ("/api/", "/metrics", "/openapi.json")
 _OPERATOR_PATHS: Final = ("/api/hot", "/metrics", "/openapi.json")
@@ -124,8 +124,8 @@ def _check_host(headers: dict[bytes, bytes], settings: Settings) -> None:
     if not settings.serves(name):
         raise Problem(
             "host-refused",
-            f"The host name {name[:100]!r} is not allowed. Start campus with --allow-host"
-            " (or FENCEPOST_ALLOW_HOST) to serve it.",
+            f"The host name {name[:100]!r} is not allowed. If it is a name of this site, start"
+            " campus with --allow-host (or FENCEPOST_ALLOW_HOST) to serve it.",
         )
 
 

@@ -12,7 +12,7 @@ from starlette.responses import RedirectResponse, Response
 from fencepost.campus.auth.sessions import Session
 from fencepost.campus.domain.schedule import ScheduleCursor
 from fencepost.campus.problems import Problem
-from fencepost.campus.web import render
+from fencepost.campus.web import pasted, render
 from fencepost.campus.web.forms import CAPACITY_MAX, REQUIRED_FIELDS, number, optional_text
 from fencepost.campus.web.paths import current_page, root
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from fencepost.campus.service import Campus
 
 _ACTIVITY_PATH: Final = re.compile(r"/activities/([1-9][0-9]{0,17})")
+_INTEGER: Final = re.compile(r"[0-9]{1,18}")
 _TABS_AND_BREAKS: Final = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
 
 
@@ -247,17 +248,17 @@ def redirect(request: Request, path: str) -> Response:
 
 def read_activity_form(form: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Any]]:
     """Return an activity form's fields as text, and converted for ``new_activity``."""
-    draft = {name: form.get(name, "") for name in REQUIRED_FIELDS}
+    draft = {name: pasted.for_display(form.get(name, "")) for name in REQUIRED_FIELDS}
     for name in ("title", "place"):  # Pasted text can have these, and its author cannot see them.
         draft[name] = _TABS_AND_BREAKS.sub(" ", draft[name])
     if "description" in form:
-        draft["description"] = form["description"]
+        draft["description"] = pasted.for_display(form["description"])
     body: dict[str, Any] = {**draft, "starts_at": render.with_zone(draft["starts_at"].strip())}
     if "ends_at" in form:
         draft["ends_at"] = form["ends_at"]
         body["ends_at"] = render.with_zone(form["ends_at"].strip()) or None
-    if (capacity := draft["capacity"].strip()).isascii() and capacity.isdecimal():
-        body["capacity"] = int(capacity[:9])
+    if _INTEGER.fullmatch(capacity := draft["capacity"].strip()):
+        body["capacity"] = int(capacity)
     return draft, body
 
 

@@ -1,0 +1,79 @@
+"""Who has posted what, and who is blocked from posting."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import delete, select
+
+from fencepost.campus.domain.booking_tables import people
+from fencepost.campus.domain.tables import activities, once
+from fencepost.sql.dialects import insert_if_absent
+from fencepost.sql.transactions import transact
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection, Engine
+
+_LIST_LIMIT: Final = 100
+
+
+@dataclass(frozen=True)
+class Author:
+    """A user's stored name, the ``id`` and ``title`` of their latest activities, and their block."""
+
+    user: str
+    name: str | None
+    posts: list[Any]
+    is_blocked: bool
+
+
+class Authors:
+    """Reads and blocks authors. Call it from a worker thread.
+
+    A block is never cached, so it applies in every process once it is committed.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def get(self, user: str) -> Author:
+        """Describe a user. One who is unknown or erased has no name and no activities."""
+        name = select(people.c.name).filter_by(user_id=user)
+        posts = select(activities.c.id, activities.c.title).filter_by(organiser=user)
+        latest = posts.order_by(activities.c.id.desc()).limit(_LIST_LIMIT)
+
+        def work(connection: Connection) -> Author:
+            return Author(
+                user=user,
+                name=connection.scalar(name),
+                posts=list(connection.execute(latest)),
+                is_blocked=_is_blocked(connection, user),
+            )
+
+        return transact(self._engine, work, write=False)
+
+    def is_blocked(self, user: str) -> bool:
+        """Return whether an administrator has blocked the user."""
+        return transact(self._engine, lambda connection: _is_blocked(connection, user), write=False)
+
+    def set_blocked(self, user: str, blocked: bool) -> None:
+        """Block or unblock a user. Repeating this is safe."""
+
+        def work(connection: Connection) -> None:
+            if blocked:
+                insert_if_absent(connection, once, {"name": _marker(user)})
+            else:
+                connection.execute(delete(once).filter_by(name=_marker(user)))
+
+        transact(self._engine, work, write=True)
+
+
+def _is_blocked(connection: Connection, user: str) -> bool:
+    return connection.scalar(select(once).filter_by(name=_marker(user))) is not None
+
+
+def _marker(user: str) -> str:
+    """Return a block's name. It has only a digest of the id, because it outlasts an erasure."""
+    return f"blocked:{hashlib.sha256(user.encode()).hexdigest()[:32]}"
