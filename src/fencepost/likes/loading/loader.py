@@ -197,7 +197,7 @@ class Loader(PerProcess):
         """Wait for more items, which then share the statements."""
         for _ in range(_MAX_DELAYS):
             await io.sleep(BATCH_DELAY)
-            is_urgent = self._tombstones or any(map(self._is_new, [*self._queue]))
+            is_urgent = self._tombstones or self._early or any(map(self._is_new, [*self._queue]))
             if is_urgent or len(self) >= _FULL_BATCH:
                 return
 
