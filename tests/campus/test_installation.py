@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from campus.running import command, open_app
+from campus.running import campus, command, open_app
 from fencepost import ConfigMismatch, Refused
 from fencepost.campus.installation import load_settings, remember
 from fencepost.campus.settings import Settings
@@ -125,8 +125,10 @@ async def test_backup_with_a_pending_like_opens_in_another_folder(settings, tmp_
     async with open_app(replace(settings, url=None, flusher=False)) as api:
         await api.put("/api/activities/1/likes/ada")
         await api.patch("/api/activities/1", json={"ends_at": "2199-01-01T00:00:00Z"})
+        campus(api).authors.set_blocked("tom", True)
         await command("backup", tmp_path / "b.zip", "--data", settings.data)
     await command("restore", tmp_path / "b.zip", "--data", tmp_path / "new")
     async with open_app(load_settings(tmp_path / "new")) as api:
         restored = (await api.get("/api/activities/1")).json()
         assert (restored["like_count"], restored["ends_at"]) == (1, "2199-01-01T00:00:00Z")
+        assert campus(api).authors.is_blocked("tom")

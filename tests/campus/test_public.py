@@ -185,6 +185,7 @@ async def test_guest_sees_counts_and_a_preview_but_no_notice_of_a_member(api):
         page = await guest.get(path)
         assert like_state(page.text, 12) == ("false", 1)
         assert f"{capacity - 1} of {capacity} seats free" in page.text
+        assert "Sign in to see changes" in page.text
         assert not re.search("/pulse|You are signed in", page.text)
         assert ("noindex" in page.text) == ("q=" in path)
     assert f'property="og:url" content="{BASE}{PAGE}"' in page.text
@@ -197,14 +198,12 @@ async def test_every_action_leads_to_sign_in_and_back(api):
     own = Forms((await visitor(api).get(PAGE)).text)
     (add,) = [link for link in home.links if "new" in link]
     (header,) = [link for link in own.links if "next=" in link]
-    (seat,) = [link for link in own.links if "/seat?" in link]
-    (changes,) = [link for link in home.links if link == "/seats"]
+    (seat,) = [link for link in own.links if "/seat" in link]
     heart = httpx.URL("/", params=own.forms["/#sign-in"])
     for method, action, back in (
         ("GET", add, "/#new"),
         ("GET", header, PAGE),
         ("GET", seat, seat),
-        ("GET", changes, "/seats"),
         ("GET", heart, f"{PAGE}#activity-12"),
         ("POST", f"{PAGE}/like", PAGE),  # The session of this form has ended.
         ("POST", f"{PAGE}/seat", PAGE),

@@ -1,4 +1,4 @@
-"""Who has posted what, and who is blocked from posting."""
+"""The authors of activities, and the blocks that stop them from posting."""
 
 from __future__ import annotations
 

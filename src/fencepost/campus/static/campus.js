@@ -45,7 +45,7 @@ if (duration > 0) {
   });
 }
 
-// Hold back a text that is too long. The server would return it with the same message, unless it
+// Do not submit a text that is too long. The server would return it with this message, unless it
 // exceeds the limit of a request. Both count code points.
 document.addEventListener("input", ({ target }) => {
   const { max } = target.dataset;
