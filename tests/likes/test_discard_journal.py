@@ -48,3 +48,16 @@ def test_journal_of_a_running_site_is_not_discarded(site):
         with production.flusher(drain=60), pytest.raises(ConfigMismatch, match="are running"):
             staging.discard_journal()
         assert production.likers(1).items == ["ann"]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_adoption_reports_a_lost_journal_only_for_a_shard_that_was_used(
+    site, client, caplog, is_lost
+):
+    with site("first.db") as likes:
+        likes.like(1, "ann")
+        assert likes.drain(60) == 0
+        if is_lost:
+            client.command("DEL", *client.command("KEYS", f"{{{client.namespace}:likes:*"))
+        likes.adopt_database()
+    assert ("has lost the journal" in caplog.text) == is_lost

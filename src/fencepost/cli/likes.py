@@ -59,7 +59,7 @@ def _common_options(command: Any) -> Any:
 @_common_options
 def status(as_json: bool, **options: Any) -> None:
     """Show the changes that are not yet in SQL, the memory in use and the sweep's progress."""
-    from fencepost.likes.protocol.upgrade import UNFINISHED
+    from fencepost.likes.protocol.upgrade import unfinished
 
     async def run(cache: AnyLikes) -> None:
         backlog = await call(cache.backlog)
@@ -70,7 +70,7 @@ def status(as_json: bool, **options: Any) -> None:
         if backlog.failure:
             lines.append(f"changes are waiting: {backlog.failure}")
         usage = await call(cache.usage)
-        lines.append(UNFINISHED if backlog.needs_upgrade else str(usage))
+        lines.append(unfinished(cache.name) if backlog.needs_upgrade else str(usage))
         show(as_json, {**asdict(backlog), "usage": asdict(usage)}, lines)
 
     run_command(run, options)

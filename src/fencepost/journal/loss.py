@@ -31,12 +31,16 @@ class LossLog:
         self._check_own_changes = check_own_changes
         self.source_restored = False
         """Set when a restore is detected. The owner resets it after discarding its cache."""
+        self.never_opened: set[int] = set()
+        """Shards whose first epoch an adoption has just stored. They had no record to lose."""
         self._reported: dict[Incident, tuple[str, set[int]]] = {}
 
     async def __call__(self, io: Port, shard: Shard, incident: Incident, server: str) -> None:
         self.source_restored |= incident in (Incident.SOURCE_RESTORED, Incident.SOURCE_MOVED)
         last_server, numbers = self._reported.get(incident, ("", set()))
         number = shard.shard_id.shard
+        if incident is Incident.DATA_MISSING and number in self.never_opened:
+            return
         if server == last_server and number not in numbers:
             numbers.add(number)
             return

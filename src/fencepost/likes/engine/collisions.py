@@ -27,8 +27,9 @@ def warn(shards: ShardSet) -> None:
         if (rows := other.adapter.owned_rows) is not None and own.collide(rows):
             log.warning(
                 "the like caches %r and %r can write the same row of the table %s, so their counts "
-                "will drift. Use one reaction cache for all kinds, or include the column that "
-                "distinguishes them in where= and in the unique key",
+                "will drift. If a user may have a row in each, include the column that distinguishes "
+                "them in where= and in the unique key. Otherwise drain() both, and keep only one, or "
+                "replace them with a reaction cache under a new name",
                 other.name,
                 shards.name,
                 own.table,

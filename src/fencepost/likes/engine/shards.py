@@ -146,7 +146,7 @@ class ShardSet(Shards):
 
     async def adopt_database(self, io: Port) -> None:
         """Move the journal to the store's database."""
-        await self.owner.adopt(io)
+        await self.owner.adopt(io, self._loss_log)
         await self.check(io)
 
     async def discard_journal(self, io: Port) -> int:
@@ -238,7 +238,7 @@ class ShardSet(Shards):
         self._note_opened(number, known)
         if known.format == OLD_FORMAT and not wanted_format and not self._upgrade_logged:
             self._upgrade_logged = True
-            self.warn("%s", upgrade.UNFINISHED)
+            self.warn("%s", upgrade.unfinished(self.name))
         return known
 
     async def _raise_epochs(self, io: Port, requests: Sequence[NewEpoch]) -> Sequence[ShardId]:

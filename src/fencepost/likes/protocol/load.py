@@ -294,7 +294,7 @@ async def _flush_now(
             item = shard.store.item_key(rejected.item)
             results[item] = Overloaded(
                 f"item {item!r} cannot be loaded: the database rejects one of its pending changes "
-                f"({rejected.reason}). Nothing was applied. Fix the cause, or discard dead letters "
-                "if the dead-letter table is full"
+                f"({rejected.reason}). Nothing was applied. Fix the cause. If the dead-letter table "
+                "is full, replay its changes, or discard them, which loses them"
             )
     return results

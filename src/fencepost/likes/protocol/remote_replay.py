@@ -71,10 +71,23 @@ async def send(io: Port, first: LikeShard, action: Action, pair: tuple[str, str]
     if await io.run(commands.raw("HDEL", key, request_id)):
         raise Unavailable(
             "no flusher with access to the database took the request, so nothing was changed; "
-            f"start a flusher, or run `fencepost likes dead-letters {action}` "
-            f"(in Django, `manage.py fencepost_likes {action}`)"
+            f"start a flusher and try again, or run {_command(action, pair is None)}"
         )
     raise OutcomeUnknown(f"a flusher has not finished the {action} yet; check the list again")
+
+
+def _command(action: Action, everything: bool) -> str:
+    """Return the commands that select the same dead letters. Django's command always takes all."""
+    selection = "--all" if everything else "--item ITEM --user USER"
+    in_django = (
+        f"`manage.py fencepost_likes {action} NAME`"
+        if everything
+        else f"call {action}_dead_letters(item, user)"
+    )
+    return (
+        f"`fencepost likes dead-letters {action} {selection} --app MODULE:NAME` "
+        f"(without --app for campus; in Django, {in_django})"
+    )
 
 
 async def serve(io: Port, shards: Shards) -> None:

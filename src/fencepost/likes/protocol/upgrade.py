@@ -15,19 +15,22 @@ scripts fail at the old epoch, so none of their changes can go unnoticed. A new 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any
 
 from fencepost._core.port import Port
 from fencepost._core.script import Call
+from fencepost.journal.advice import like_command
 from fencepost.journal.protocol import ShardEpoch, retries_exhausted
 from fencepost.likes.protocol.lifecycle import invalidate_all
 from fencepost.likes.protocol.shard import Shard, Shards
 
-UNFINISHED: Final = (
-    "reads use SQL, because processes of release 0.5 or earlier may share this journal (format 1). "
-    "Once they have stopped, run `fencepost likes finish-upgrade` or call finish_upgrade(). In "
-    "Django, run `manage.py fencepost_likes finish-upgrade`"
-)
+
+def unfinished(name: str) -> str:
+    """Return the message for a like cache whose journal has format 1."""
+    return (
+        "reads use SQL, because processes of release 0.5 or earlier may share this journal (format 1). "
+        f"Once they have stopped, call finish_upgrade() or run {like_command('finish-upgrade', name)}"
+    )
 
 
 def old_count(shard: Shard, known: ShardEpoch, item: str) -> Call[int | None]:

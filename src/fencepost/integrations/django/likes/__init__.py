@@ -95,7 +95,8 @@ def _warn_of_second_database(client: object, schema: LikeModels) -> None:
     if len(earlier) == 1 and schema.using not in earlier:
         warn_after_load(
             "like cache %r belongs to database %r, but a router now names %r, so their likes can "
-            "get mixed; give each database its own entry in FENCEPOST['LIKES'], and set its DATABASE",
+            "get mixed; set DATABASE in this entry of FENCEPOST['LIKES'], and give each other "
+            "database its own entry",
             schema.name,
             min(earlier),
             schema.using,

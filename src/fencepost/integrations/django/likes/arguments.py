@@ -51,7 +51,8 @@ class Arguments:
             self._asks_routers = False
             warn_after_load(
                 "like cache %r saves every change in database %r, but a router names %r for this "
-                "one; give each database its own entry in FENCEPOST['LIKES'], and set its DATABASE",
+                "one; set DATABASE in this entry of FENCEPOST['LIKES'], and give each other "
+                "database its own entry",
                 schema.name,
                 schema.using,
                 alias,

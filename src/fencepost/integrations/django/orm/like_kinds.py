@@ -66,8 +66,8 @@ class ModelKinds:
         has_negative = any(isinstance(each, int) and each < 0 for each in addends)
         if has_negative and self.score is not None and is_unsigned(self.score):
             raise ImproperlyConfigured(
-                f"SCORE names {self.score}, which cannot be negative; make it a "
-                "fencepost.integrations.django.fields.ScoreField"
+                f"SCORE names {self.score}, which cannot be negative; if your own view keeps it, omit "
+                "SCORE. Otherwise make it a fencepost.integrations.django.fields.ScoreField"
             )
         return listed
 

@@ -255,18 +255,20 @@ def check_kinds(connection: Connection, tables: LikeTables, ids: Ids) -> None:
     if kinds.multiple and tables.keys.read(connection).one_kind:
         raise Refused(
             f"a unique key of the table {tables.likes.name} allows one row per item and user; "
-            f"remove multiple=True, or add {kinds.column.name} to that key"
+            f"if a user may choose several kinds, add {kinds.column.name} to that key. Otherwise "
+            "remove multiple=True"
         )
     if kinds.removed is not None and _withdrawals_collide(connection, tables):
         raise Refused(
             f"a unique key of the table {tables.likes.name} includes {kinds.column.name}, so it allows "
-            "only one withdrawn reaction per item and user; remove on_unlike=, or let it write None"
+            "only one withdrawn reaction per item and user; let on_unlike= write None. Without "
+            "on_unlike=, a withdrawal deletes its row"
         )
     for schema in extra_schemas(ids):
         if missing := schema.missing(connection):
             raise Refused(
                 f"reactions need the table {missing[0]}; call the store's create_tables(), or run "
-                "`fencepost db upgrade` (in Django, `manage.py migrate`)"
+                "`fencepost db upgrade --database URL` (in Django, `manage.py migrate`)"
             )
 
 

@@ -28,9 +28,9 @@ _ACTIONS: Final = (
 )
 _DRIFT_WAIT: Final = 3.0  # Seconds.
 _CONFIRMED: Final = {
-    "discard": "Delete all dead letters permanently?",
-    "discard-journal": "Delete all pending likes permanently?",
-    "adopt": "Save all pending and future likes to this database?",
+    "discard": "Delete all dead letters of {} permanently?",
+    "discard-journal": "Delete all pending likes of {} permanently?",
+    "adopt": "Save all pending and future likes of {} to this database?",
 }
 
 
@@ -68,7 +68,7 @@ class Command(BaseCommand):
             raise CommandError("reshard needs --shards, and no other action takes it")
         if options["undo"] and action != "finish-upgrade":
             raise CommandError("only finish-upgrade takes --undo")
-        if action in _CONFIRMED and not options["noinput"] and not _confirm(action):
+        if action in _CONFIRMED and not options["noinput"] and not _confirm(action, names):
             raise CommandError("nothing was changed; confirm with yes, or pass --noinput")
         from fencepost.integrations.django.likes import cache_of  # It needs the sql extra.
 
@@ -131,11 +131,11 @@ class Command(BaseCommand):
         elif action == "finish-upgrade":
             summary = _finish_upgrade(likes, options["undo"])
         elif action == "status":
-            from fencepost.likes.protocol.upgrade import UNFINISHED
+            from fencepost.likes.protocol.upgrade import unfinished
 
             backlog = likes.backlog()
             summary = f"{backlog.items} items are pending, the oldest for {backlog.oldest:.1f} s"
-            summary += f"; {UNFINISHED}" if backlog.needs_upgrade else f"; {likes.usage()}"
+            summary += f"; {unfinished(likes.name) if backlog.needs_upgrade else likes.usage()}"
             problems = [f"changes are waiting: {backlog.failure}"] if backlog.failure else []
         elif action == "preload":
             summary = self._preload(likes)
@@ -179,10 +179,11 @@ def _describe(letter: DeadLetter | ReactionDeadLetter) -> str:
     return f"{action} {letter.item} by {letter.user}: {letter.reason}"
 
 
-def _confirm(action: str) -> bool:
+def _confirm(action: str, names: list[str]) -> bool:
     if action in ("adopt", "discard") and not sys.stdin.isatty():
         return True  # Scripts may run these two without --noinput.
     try:
-        return input(f"{_CONFIRMED[action]} [y/N] ").lower() in ("y", "yes")
+        question = _CONFIRMED[action].format(" and ".join(map(repr, names)))
+        return input(f"{question} [y/N] ").lower() in ("y", "yes")
     except EOFError:
         return False
