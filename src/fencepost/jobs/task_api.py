@@ -44,7 +44,11 @@ class AsyncTask(Task[P, R]):
         return AsyncTiming(self).at(at)
 
     def named(self, id: Key, *, remember: Duration = 0) -> AsyncTiming[P, R]:
-        """Set the job's id. Duplicates are dropped while the job exists, and for ``remember``."""
+        """Set the job's id. A second send is dropped while the first job waits, runs or is dead.
+
+        Once that job is done, its id is free again, unless both sends pass ``remember``, and that
+        time has not passed since the first.
+        """
         return AsyncTiming(self).named(id, remember=remember)
 
     def expires(self, deadline: datetime | Duration) -> AsyncTiming[P, R]:
@@ -119,7 +123,10 @@ class SyncTask(Task[P, R]):
         return SyncTiming(self).at(at)
 
     def named(self, id: Key, *, remember: Duration = 0) -> SyncTiming[P, R]:
-        """Set the job's id. Duplicates are dropped while the job exists, and for ``remember``.
+        """Set the job's id. A second send is dropped while the first job waits, runs or is dead.
+
+        Once that job is done, its id is free again, unless both sends pass ``remember``, and that
+        time has not passed since the first.
 
         Examples:
             >>> for _ in range(2):

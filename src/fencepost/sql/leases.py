@@ -177,7 +177,7 @@ class SqlLeases:
                 logging.getLogger("fencepost.sql").warning(
                     "%s cannot use the table fencepost_lease, so a second Redis server or a copy of "
                     "the database may go unnoticed. Call create_tables() or run `fencepost db "
-                    "upgrade` (in Django, `manage.py migrate`), "
+                    "upgrade --database URL` (in Django, `manage.py migrate`), "
                     "and grant SELECT, INSERT, UPDATE and DELETE on it: %s",
                     *(printable(self.scope), printable(failures.message(error))),
                 )

@@ -643,7 +643,7 @@ def test_rows_wait_for_their_own_server_without_blocking_others(
         connection.execute(update(module.outbox).values(at_ms=0))
         destination = connection.scalar(select(module.outbox.c.destination))
     assert Relay(client, engine).once() == 0
-    assert destination in caplog.text
+    assert f"Relay(client, engine, adopt={[destination]}).once()" in caplog.text
     assert Relay(client, engine, adopt=[destination]).once() == 1
 
 

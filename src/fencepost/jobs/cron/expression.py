@@ -31,6 +31,7 @@ from zoneinfo import ZoneInfo
 
 from fencepost._core.text import brief
 from fencepost.errors import Refused
+from fencepost.jobs.options import no_time_zone
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -413,7 +414,7 @@ def to_utc(moment: datetime) -> datetime:
     if not isinstance(moment, datetime):
         raise Refused(f"expected an aware datetime, got {brief(moment)}")
     if moment.utcoffset() is None:
-        raise Refused(f"{moment!r} has no time zone; pass an aware datetime")
+        raise no_time_zone(moment)
     return moment.astimezone(UTC)
 
 

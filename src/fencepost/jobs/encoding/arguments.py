@@ -42,6 +42,10 @@ from fencepost.jobs.encoding.record import Body, Unreadable, error_message, from
 from fencepost.jobs.logs.log import log
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+_ADVICE: Final = (
+    "if it is a model or has a type of the standard library, annotate its exact type. Otherwise "
+    "convert it"
+)
 
 
 class ArgumentConverter:
@@ -74,7 +78,7 @@ class ArgumentConverter:
         self._exact_formats: dict[str, ExactFormat] = {}
         self._union_members: dict[str, set[Any]] = {}
         self._losses = {
-            name: LossLog(f"argument {name!r} of task {task!r}", "annotate its exact type", log)
+            name: LossLog(f"argument {name!r} of task {task!r}", _ADVICE, log)
             for name in signature.parameters
         }
 

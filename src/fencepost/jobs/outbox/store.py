@@ -156,7 +156,7 @@ def _mark_on_mysql(connection: Connection, joined: str) -> bool:
 def _warn_of_missing_privilege() -> None:
     _log.warning(
         "the relay deletes delivered rows at once, so a failover can lose their jobs; "
-        "grant UPDATE on fencepost_outbox, or pass confirm_after=0"
+        "grant UPDATE on fencepost_outbox. To accept that loss without a warning, pass confirm_after=0"
     )
 
 

@@ -263,7 +263,10 @@ class LocalExecutor:
                 value = call_handler(job, task)
                 if inspect.iscoroutine(value):
                     value.close()
-                    raise TypeError(f"{task.name} returned a coroutine; declare it with async def")
+                    raise TypeError(
+                        f"{task.name} returned a coroutine; declare it with async def, and also the "
+                        "wrapper of each decorator on it"
+                    )
             return value
 
         try:

@@ -81,7 +81,10 @@ class Maintenance:
             )
         if result.dead >= self._warn_at:
             self._log.warning(
-                "queue %s has %d dead jobs; replay or discard them", queue.name, result.dead
+                "queue %s has %d dead jobs; fix their cause and replay them, or discard those that "
+                "need never run",
+                queue.name,
+                result.dead,
             )
             self._warn_at = 2 * result.dead
         elif result.dead < DEAD_WARNING:

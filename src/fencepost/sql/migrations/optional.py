@@ -27,8 +27,8 @@ def skip_if_denied(schema: Schema) -> Iterator[None]:
             raise
         log.warning(
             "This database user may not create or upgrade the tables for %s, so they were skipped. "
-            "Other features do not need them. To use %s, run `fencepost db upgrade --schema %s` as "
-            "the owner of fencepost's tables, and grant access to the new ones: %s",
+            "Other features do not need them. To use %s, run `fencepost db upgrade --schema %s "
+            "--database URL` as the owner of fencepost's tables, and grant access to the new ones: %s",
             *(schema.name, schema.name, schema.name, failures.message(error).partition("\n")[0]),
         )
 

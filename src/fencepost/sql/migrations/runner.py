@@ -152,8 +152,8 @@ def _try_upgrade(connection: Connection, schemas: Sequence[Schema], strict: bool
             raise
         log.warning(
             "This database user may not upgrade fencepost's tables, so they are used as they are. "
-            "Run `fencepost db upgrade` (in Django, `manage.py migrate`) as their owner, "
-            "and grant SELECT on fencepost_version_*: %s",
+            "Run `fencepost db upgrade --database URL` (in Django, `manage.py migrate`) as their "
+            "owner, and grant SELECT on fencepost_version_*: %s",
             error.orig,
         )
     return True
@@ -195,7 +195,7 @@ def _apply(connection: Connection, schema: Schema, status: SchemaStatus) -> None
     if missing := schema.missing(connection):
         raise Refused(
             f"cannot upgrade the {schema.name} tables because they lack {', '.join(missing)}; "
-            "add the columns, or rename the table if fencepost did not create it"
+            "if fencepost did not create the table, rename it. Otherwise add the columns"
         )
     if status.installed:
         log.info("Upgraded the %s tables to revision %s", schema.name, status.head)

@@ -374,5 +374,6 @@ def _bare_name(table: str) -> str:
 def _skipped(table: str) -> RowSkipped:
     return RowSkipped(
         f"a statement on {table} affected no row; check row-level security policies and triggers. "
-        "If that is intended, set the execution option fencepost_check_rows=False"
+        "If that is intended, give that statement the execution option fencepost_check_rows=False, "
+        "so that its skipped rows count as saved"
     )

@@ -45,7 +45,8 @@ class Command(BaseCommand):
             if not (force or cache.source.listable):
                 raise CommandError(
                     "the old cache's keys cannot be listed, so only entries that were used since "
-                    "the transition began are kept; wait for SESSION_COOKIE_AGE, and pass --force"
+                    "the transition began are kept; once SESSION_COOKIE_AGE has passed since then, "
+                    "pass --force, which loses the other entries"
                 )
             has_tenants = _has_tenants(cache.old) or cache.new._keys_read_thread  # noqa: SLF001
             left = cache._left_behind(has_tenants=has_tenants)  # noqa: SLF001
@@ -75,10 +76,11 @@ def _check_tenants(cache: TransitionCache, left: set[str]) -> None:
     if cache.new.key_func is default_key_func and cache.old.key_func is not default_key_func:
         raise Refused(
             "only the old cache has a KEY_FUNCTION, so tenants would share the new cache's keys; "
-            "give the new entry the same KEY_FUNCTION, or pass --force"
+            "give the new entry the same KEY_FUNCTION. --force skips this check, and lets tenants "
+            "read each other's entries"
         )
     if number := sum(sessions.session_in(name) is not None for name in left):
         raise Refused(
             f"KEY_FUNCTION hides {number} sessions of other tenants from this command, so their "
-            "users would be signed out; wait for SESSION_COOKIE_AGE, or pass --force"
+            "users would be signed out; wait for SESSION_COOKIE_AGE. --force signs them out now"
         )
