@@ -1,4 +1,4 @@
-"""Runs the commands that messages about likes print, while a second like cache must stay whole."""
+"""Runs the commands that messages print, while a second like cache must stay whole."""
 
 import contextlib
 import re
@@ -16,6 +16,7 @@ from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import remote_replay
 from support.worlds.likes import NEVER, TABLES, add_item, open_database
 from support.worlds.rejections import Rejections
+from support.worlds.staged_queue import StagedQueue
 
 
 @pytest.fixture
@@ -95,3 +96,15 @@ def test_command_finishes_the_upgrade(open_site):
     status = CliRunner().invoke(main, ["likes", "status", "--app", "printed_site:likes"])
     paste(status.output, "finish-upgrade")
     assert not site.likes.backlog().needs_upgrade
+
+
+@pytest.mark.usefixtures("open_site", "empty_folder")
+def test_doctors_command_purges_only_the_paused_queue(client, server_url):
+    StagedQueue(client).add_late()
+    mail, other = client.jobs("mail"), client.jobs("other")
+    mail.pause()
+    other.task("resize").send()
+    doctor = ["doctor", "--url", server_url, "--namespace", client.namespace]
+    report = CliRunner().invoke(main, doctor).output
+    paste(report.replace("--url URL", f"--url {server_url}"), "purge")
+    assert (mail.count().ready, mail.count().due, other.count().ready) == (0, 0, 1)
