@@ -69,7 +69,10 @@ def key_by_binding(function, signature, args, kwargs):
     try:
         hash(arguments)
     except TypeError as error:
-        advice = "give cached() a key= function that returns a hashable key"
+        advice = (
+            "give cached() a key= function that returns a hashable key, "
+            "with the contents of each argument that affects the result"
+        )
         raise TypeError(f"{error}; {advice}") from None
     details = _details(arguments), form
     if details == (None, None):
