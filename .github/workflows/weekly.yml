@@ -12,4 +12,23 @@ jobs:
   weekly:
     uses: ./.github/workflows/ci.yml
     with:
-      parts: '["variants", "upgraded"]'
+      parts: '["variants", "upgraded", "wheels", "alerts"]'
+
+  macos:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]  # With 3.11, a Mac has an older gevent and no os.waitid.
+    runs-on: macos-latest  # Apple silicon.
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # The tests run earlier releases from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: bash .ci/test-commands
+        env:
+          PYTHON: python

@@ -51,6 +51,17 @@ def test_three_jobs_partition_the_long_tests(ci, pytester):
     assert sorted(name for job in jobs for name in job) == sorted(select())
 
 
+def test_each_weekly_part_is_known_and_has_its_script():
+    workflow = (ROOT / ".github/workflows/weekly.yml").read_text(encoding="utf-8")
+    script = (ROOT / ".ci/run").read_text(encoding="utf-8")
+    accepted = re.search(r"\$part =~ (\S+)", script)[1]
+    for part in json.loads(re.search(r"parts: '(.*)'", workflow)[1]):
+        assert re.match(accepted, part)
+        assert f"\n  {part})" in script  # Without its branch, the job would pass and test nothing.
+    for name in re.findall(r"bash (\.ci/[\w-]+)", workflow + script):
+        assert (ROOT / name).exists()
+
+
 def test_plain_run_leaves_out_no_share(ci):
     assert ci() == ["test", "LONG=1", "WORKERS=5", "ARGS=--durations=40"]
 
