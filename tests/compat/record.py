@@ -140,6 +140,24 @@ def record_reactions(target):
         dump_sqlite(file, target)
 
 
+def unrepeated(api, newer):
+    """Return the part of an API record that the record of a newer release does not repeat."""
+    exports = {}
+    for paths, members in api["exports"].items():
+        repeated = newer["exports"].get(paths, {}).items()
+        rest = dict(member for member in members.items() if member not in repeated)
+        if rest or paths not in newer["exports"]:
+            exports[paths] = rest
+    return {
+        "exports": exports,
+        "commands": dict(api["commands"].items() - newer["commands"].items()),
+    }
+
+
+def write_json(file, content):
+    file.write_text(json.dumps(content, indent=1, sort_keys=True) + "\n")
+
+
 def main(target):
     with (
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch,
@@ -157,8 +175,12 @@ def main(target):
     if target.name != "v0.1.0":
         set_up_django()
     api = {"exports": describe_exports(SOURCE.parent / "docs"), "commands": describe_commands()}
-    for name, content in (("api", api), ("names", names)):
-        (target / f"{name}.json").write_text(json.dumps(content, indent=1, sort_keys=True) + "\n")
+    write_json(target / "api.json", api)
+    write_json(target / "names.json", names)
+    *_, earlier, newest = ALL_RELEASES
+    if target.name == f"v{newest}":
+        file = target.with_name(f"v{earlier}") / "api.json"
+        write_json(file, unrepeated(json.loads(file.read_text()), api))
 
 
 def lift_ttl_limit(version):
