@@ -108,7 +108,7 @@ class Keyed:
 
 @pytest.mark.parametrize("value", [object(), Bare(), lambda: 1, iter([]), (object(),)])
 def test_argument_without_a_stable_identity_is_rejected(value: Any) -> None:
-    with pytest.raises(Refused, match="cannot be part of a key"):
+    with pytest.raises(Refused, match=r"cannot be part of a key.*prefix that no other function"):
         encode_argument(value)
 
 

@@ -137,7 +137,7 @@ def _encoder(*, addresses: bool) -> Callable[[Any], str]:
         raise Refused(
             f"a {kind.__qualname__} cannot be part of a key; if the argument affects the result"
             f"{_remedy(kind)}. If the argument has no effect on the result, pass a key template "
-            "that names all other arguments"
+            "that names all other arguments, after a prefix that no other function uses"
         )
 
     return encode
