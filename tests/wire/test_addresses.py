@@ -70,6 +70,7 @@ def test_valid_url(url: str, address: Address) -> None:
         ("unix://", "needs the path"),
         ("unix://run/s", "three slashes"),
         ("unix:///run/a#b", "write # as %23"),
+        ("redis://:a#b%41@h", "write that as %25"),
         ("redis-cluster://h", "begins with one of.*redis.cluster://"),
         ("redis://a,b", "several hosts need redis.sentinel"),
         ("redis://ann:p@a:1,b:2/0", "several hosts need redis.sentinel"),

@@ -21,7 +21,10 @@ _SENTINEL_SEPARATOR: Final = re.compile(r";\s*(?=sentinel://)", re.IGNORECASE)
 _FAILOVER_SEPARATOR: Final = re.compile(r";\s*(?:redis|valkey)s?(?:\+socket)?://", re.IGNORECASE)
 _EARLY_END_OF_PASSWORD: Final = re.compile(r"[^/?@]*(/[^?]*|\?[^=]*)@")
 _INVALID_CHARACTER: Final = re.compile("[\ud800-\udfff]")
-_ESCAPING_HINT: Final = "in a server URL, write # as %23, and / and ? in a password as %2F and %3F"
+_ESCAPING_HINT: Final = (
+    "in a server URL, write # as %23, and / and ? in a password as %2F and %3F. "
+    "If the password itself contains %, write that as %25"
+)
 
 # redis-py options that have no equivalent here. None of them affects security.
 _IGNORED_OPTIONS: Final = frozenset(
