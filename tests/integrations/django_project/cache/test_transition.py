@@ -153,7 +153,7 @@ def test_backend_without_a_key_list_needs_force(site):
 
 @pytest.mark.parametrize("alias", [None, "typo", "default"])
 def test_invalid_old_alias(make_cache, alias):
-    with pytest.raises(ImproperlyConfigured, match="OLD_CACHE"):
+    with pytest.raises(ImproperlyConfigured, match=r"OLD_CACHE.*another alias.*OPTIONS"):
         make_cache(BACKEND=TRANSITION, OPTIONS={"OLD_CACHE": alias})
 
 

@@ -62,7 +62,9 @@ class TransitionCache(BaseCache):
         alias = self._alias = options.pop("OLD_CACHE", None)
         if alias not in settings.CACHES or "OLD_CACHE" in settings.CACHES[alias].get("OPTIONS", {}):
             raise ImproperlyConfigured(
-                f"OLD_CACHE must be the alias of the previous backend, got {alias!r}"
+                f"OLD_CACHE must be the alias of the previous backend, got {alias!r}; keep the "
+                'previous entry of CACHES unchanged under another alias, such as "old", and put '
+                '"OLD_CACHE": "old" in the OPTIONS of the TransitionCache entry'
             )
         if (version := settings.CACHES[alias].get("VERSION", 1)) != self.version:
             raise ImproperlyConfigured(
