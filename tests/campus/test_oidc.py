@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import httpx
 import pytest
+from sqlalchemy import event
 
 from campus import test_pages
 from campus.provider import new_key
@@ -188,6 +189,34 @@ async def test_only_an_administrator_sees_and_blocks_an_author(api, provider, mo
         for path in ("/activities", "/activities/13/edit"):
             assert await post(api, path, **NEW) == status
         assert await post(api, "/activities/13/seat", act="hold") == 303
+
+
+async def test_author_page_leads_to_sign_in_and_never_to_another_author(api, provider):
+    for path, link in (
+        ("/users/ada", "/auth/start?next=%2Fusers%2Fada"),
+        ("/users/ada%232", "/auth/start"),
+    ):
+        locked = await api.get(path, headers={"Accept": "text/html"})
+        assert locked.status_code == 401
+        assert link in Forms(locked.text).links
+
+
+async def test_post_stores_the_name_without_reading_every_activity(api, provider, monkeypatch):
+    monkeypatch.setattr("fencepost.campus.domain.bookings.OPTIONAL_TIMEOUT", 60)
+    await sign_in(api, provider, name="Ada L.")
+    steps = []
+
+    @event.listens_for(campus(api).engine, "before_cursor_execute")
+    def explain(_connection, cursor, statement, parameters, *_):
+        if "activities.organiser =" in statement:
+            steps.extend(
+                row[3] for row in cursor.execute(f"EXPLAIN QUERY PLAN {statement}", parameters)
+            )
+
+    assert await post(api, "/activities", **NEW) == 303
+    assert steps
+    assert "SCAN activities" not in steps
+    assert campus(api).authors.get("ada").name == "Ada L."
 
 
 async def test_block_applies_in_another_process_and_outlasts_an_erasure(api, provider, settings):

@@ -139,10 +139,14 @@ class Bookings:
         )
         return await run_in_threadpool(self._rows, query.order_by(seats.c.user_id).limit(limit))
 
-    async def record_name(self, user: str, name: str) -> None:
-        """Store the name that organisers and administrators see, if the user has a seat or post."""
+    async def record_name(self, user: str, name: str, *, posted: int | None = None) -> None:
+        """Store the name that organisers and administrators see, if the user has a seat or post.
+
+        ``posted`` is the id of the user's new activity. It saves a scan, as organisers have no index.
+        """
         has_seat = select(seats).filter_by(user_id=user).exists()
-        has_posted = select(activities).filter_by(organiser=user).exists()
+        posts = select(activities).filter_by(organiser=user)
+        has_posted = (posts if posted is None else posts.filter_by(id=posted)).exists()
 
         def work(connection: Connection) -> None:
             if connection.scalar(select(has_seat | has_posted)):

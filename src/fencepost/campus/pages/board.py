@@ -266,7 +266,8 @@ async def create(request: Request) -> Response:
             visit, status=problem.status, draft=draft, errors=by_field(problem)
         )
     if organiser and (identity := visit.session.identity):
-        await visit.campus.reservations.bookings.record_name(organiser, identity.display_name)
+        bookings = visit.campus.reservations.bookings
+        await bookings.record_name(organiser, identity.display_name, posted=activity.id)
     return await redirect_to_activity(visit, activity, "created")
 
 
