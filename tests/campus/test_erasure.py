@@ -142,6 +142,26 @@ async def test_erasure_leaves_no_trace_and_spares_others(each_database, provider
         assert job.args[1] == OTHER
 
 
+async def test_encoded_id_erases_only_that_user(api):
+    api.headers.update(SERVICE)
+    for user in ("ada", "ada%232"):
+        await api.put(f"/api/activities/1/likes/{user}")
+    assert (await api.delete("/api/users/ada%232")).status_code == 204
+    for user, count in (("ada", 1), ("ada%232", 0)):
+        assert len((await api.get(f"/api/users/{user}/likes")).json()["items"]) == count
+
+
+async def test_edit_and_deletion_remove_a_name_from_the_notices_of_others(api):
+    api.headers.update(SERVICE)
+    item = f"/api/activities/{await make(api)}"
+    await api.patch(item, json={"title": CLAIMS["name"], "place": CLAIMS["name"]})
+    await api.put(f"{item}/seats/{OTHER}")
+    await api.patch(item, json={"title": "Tea", "place": "Annex"})
+    assert lasting_traces(api) == {"campus_changes"}
+    await api.delete(item)
+    assert lasting_traces(api) == set()
+
+
 async def test_repeat_completes_an_interrupted_erasure(api, provider, monkeypatch):
     async def fail(*_, **__):
         raise Unavailable("the server is down")
