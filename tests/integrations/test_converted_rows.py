@@ -586,3 +586,74 @@ def test_value_without_rows_is_not_searched(monkeypatch):
     for typed in (False, True):
         assert written(list[Public], prices, typed)[0] == [ANN]
         assert written(tuple[Record, Any], (Record(1, ""), Decimal(1)), typed)[0][1] == Decimal(1)
+
+
+class Account(pydantic.BaseModel):
+    id: int
+    name: str
+    password_hash: str = pydantic.Field(exclude=True)
+
+
+@dataclass
+class Answer:
+    user: Public | Problem
+
+
+def test_union_gets_only_the_dump_of_a_class_that_it_does_not_name(session):
+    account = Account(id=1, name="Ann", password_hash=SECRET)
+    assert written(Public | Problem, account) == (ANN.model_dump(), False)
+    assert written(Answer, Answer(account)) == ({"user": ANN.model_dump()}, False)
+    assert written(Answer, Answer(ANN)) == (Answer(ANN), False)
+    row = session.get(User, 1, options=[orm.joinedload(User.team)])
+    assert written(UserBase | Problem, row)[0] == row.model_dump()
+    assert written(dict | Problem, row)[0] == row.model_dump()
+
+
+def test_control_without_its_dump_an_undeclared_class_is_stored_whole(monkeypatch):
+    monkeypatch.setattr(Codec, "_dump_if_undeclared", lambda _, value: value)
+    assert written(Public | Problem, Account(id=1, name="Ann", password_hash=SECRET))[1]
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_collection_is_not_loaded_with_its_uncommitted_rows(session, typed):
+    Friend.__table__.create(session.connection())
+    session.add(row := Friend(id=1))
+    session.commit()
+    session.add(Friend(id=2, owner_id=1))
+    with pytest.raises(Refused, match=r"collection friends is not loaded.*refresh.*'friends'"):
+        written(Circle, row, typed)
+    session.rollback()
+    session.refresh(row, ["id", "friends"])
+    assert written(Circle, row, typed) == (Circle(id=1), False)
+
+
+@pytest.mark.parametrize(
+    "alias", ["name", pydantic.AliasPath("name"), pydantic.AliasChoices("nick", "name")]
+)
+def test_alias_does_not_bypass_a_serializer(session, alias):
+    class Renamed(pydantic.BaseModel, populate_by_name=True):
+        label: str = pydantic.Field(validation_alias=alias)
+        team: TeamBase | None = None
+
+    session.add(row := Masked(id=1, name="Ann", team=session.get(Team, 1)))
+    for end in (session.flush, session.commit):
+        end()
+        assert written(Renamed, row)[0].label == "A"
+
+
+def test_loaded_relationship_leaves_the_other_parts_narrowed(session):
+    class Private(Public):
+        password_hash: str
+
+    row = session.get(User, 1, options=[orm.joinedload(User.team)])
+    value = row, Private(id=1, name="Ann", password_hash=SECRET)
+    (user, other), has_secret = written(tuple[WithTeam, Public], value)
+    assert (user.team.title, other, has_secret) == ("Red", ANN, False)
+
+
+def test_refusal_quotes_no_key_of_a_column():
+    class Shares(pydantic.BaseModel):
+        name: dict[str, str]
+
+    with pytest.raises(Refused, match=r"\(name: string_type\)"):
+        written(Shares, PlainUser(name={SECRET: 1}))

@@ -43,6 +43,7 @@ from fencepost._core.serialization.values import (
     differences,
     may_have_rows,
     measure,
+    parts_of,
     to_standard,
 )
 from fencepost.errors import Refused
@@ -288,8 +289,21 @@ class Codec(Generic[T]):
             if any(_is_other_class(*pair) for pair in changes):
                 dumped = result
         fitted = self._convert_rows(value, kinds, dumped)
+        if fitted is value:
+            return value if self._checked is self._type else self._dump_if_undeclared(value)
         # The container of a converted row may need a conversion too.
-        return fitted if fitted is value or fitted is dumped else self.conform(fitted)
+        return fitted if fitted is dumped else self.conform(fitted)
+
+    def _dump_if_undeclared(self, value: Any) -> Any:
+        """Return plain data if a union does not name the class of an object in the value.
+
+        The exact format would store that object whole, with the fields that its dump hides.
+        """
+        classes = set(map(type, parts_of(value))) - {cls for _, cls in declared_types(self._type)}
+        if any(map(field_names, classes)):
+            with contextlib.suppress(Exception):
+                return self.decode_plain(self._encode(value))
+        return value
 
     def _convert_rows(self, value: Any, kinds: Set[Any], dumped: Any = NO_DUMP) -> Any:
         if self._type is not Any and may_have_rows(kinds):

@@ -48,7 +48,7 @@ class DeclaredRows:
         self._narrows = narrows
         classes = {cls for _, cls in declared_types(annotation) if not orm_rows.mapper_of(cls)}
         self._records = [{*record_fields(cls)} for cls in classes]
-        self._fields: set[str] = set().union(*self._records)
+        self._fields: set[str] = set().union(*self._records, *map(_aliases, classes))
 
     def convert(self, value: Any, dumped: Any = NO_DUMP) -> Any:
         """Return a copy that has only allowed rows, or the value itself if it has no others.
@@ -101,10 +101,10 @@ class DeclaredRows:
         links = {state: names for state in distinct if (names := self._declared_links(state))}
         has_loaded = any(names & state.dict.keys() for state, names in links.items())
         if has_loaded and all(map(self._dumps_its_attributes, models)):
-            with contextlib.suppress(UnconvertibleRow):
+            with contextlib.suppress(Exception):  # A row is refused, or a validator raises.
                 converted = convert_rows(value, self._allowed, narrows=True, loads=False)
                 if not rows_in(converted):
-                    return converted
+                    return self._dump(converted)  # This narrows the parts that are no rows.
         for state, names in links.items():
             _warn_of_defaults(self._subject, state.class_.__name__, ", ".join(sorted(names)))
         return dumped
@@ -133,6 +133,15 @@ def _warn_of_defaults(subject: str, row: str, relationships: str) -> None:
         "defaults; if readers need them, convert the row yourself",
         *(subject, row, relationships),
     )
+
+
+def _aliases(cls: Any) -> set[str]:
+    """Return the other attributes from which a pydantic model can read its fields."""
+    names = set()
+    for field in getattr(cls, "__pydantic_fields__", {}).values():
+        for choice in getattr(field.validation_alias, "choices", [field.validation_alias]):
+            names.add(getattr(choice, "path", [choice])[0])
+    return names - {None}
 
 
 def _models(parts: Collection[Any]) -> list[Any]:

@@ -21,6 +21,7 @@ from fencepost.errors import Refused
 
 _ABSENT: Final = object()
 _QUERIES: Final = ("dynamic", "write_only")
+_LAZY: Final = ("select", True, "dynamic")
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
@@ -81,10 +82,13 @@ class _Walk:
         errors = []
         for target in filter(_is_record, allowed):
             try:
-                _reject_cycles(row, target)
+                _check_relationships(row, target)
                 records.append(self._build(target, row))
             except Exception as error:  # An application's validator or property may raise anything.
                 errors.append(error)
+        has_dict_too = bool(errors) and any(each.cls is dict for each in allowed)
+        if has_dict_too and not records and _has_whole_dump(row):
+            return row.model_dump(by_alias=True, round_trip=True)
         if len(records) != 1:
             raise _refusal(row, allowed, [] if records else errors, fits_several=bool(records))
         return records[0]
@@ -121,20 +125,38 @@ def _holds_result(allowed: AllowedType, row: Any) -> bool:
     return issubclass(allowed.cls, Iterable) and not issubclass(allowed.cls, str | bytes)
 
 
-def _reject_cycles(row: Any, target: AllowedType, ancestors: frozenset[Any] = frozenset()) -> None:
-    """Fail at the first cycle of declared relationships. pydantic would try every path first."""
+def _has_whole_dump(row: Any) -> bool:
+    state = getattr(row, orm_rows.STATE, None)
+    return hasattr(row, "model_dump") and (state is None or not missing_columns(state))
+
+
+def _check_relationships(
+    row: Any, target: AllowedType, ancestors: frozenset[Any] = frozenset()
+) -> None:
+    """Fail at the first declared collection that is not loaded, or at the first cycle.
+
+    A lazy load would bypass the filters of the cached function, and include uncommitted rows.
+    pydantic would find a cycle only after it has tried every path.
+    """
     if (mapper := orm_rows.mapper_of(type(row))) is None:
         return
     if (step := (id(row), target.cls)) in ancestors:
         raise _Misfit("its relationships form a cycle")
     for name in target.fields.keys() & mapper.relationships.keys():
+        link = mapper.relationships[name]
+        state = getattr(row, orm_rows.STATE)
+        if link.uselist and link.lazy in _LAZY and state.has_identity and name not in state.dict:
+            raise _Misfit(
+                f"its collection {name} is not loaded; if readers must not see all of it, "
+                "call invalidate() instead of writing the row"
+            )
         allowed = target.fields[name]
         items = [member for each in allowed for member in each.part(0)]
         for inner in filter(_is_record, allowed + items):
             related = _read(row, name)
-            rows = _parts(related).values() if mapper.relationships[name].uselist else [related]
+            rows = _parts(related).values() if link.uselist else [related]
             for each in rows:
-                _reject_cycles(each, inner, ancestors | {step})
+                _check_relationships(each, inner, ancestors | {step})
 
 
 def _read(source: Any, name: str) -> Any:
@@ -217,7 +239,8 @@ def _reason(error: Exception) -> str:
     if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
         first = error.errors()[0]
         problem = "cannot be read" if first["type"] == "get_attribute_error" else first["type"]
-        return f"{'.'.join(map(str, first['loc'])) or 'the model'}: {problem}"
+        field = first["loc"][0] if first["loc"] else "the model"  # The rest can be a column's keys.
+        return f"{field}: {problem}"
     return str(error) if isinstance(error, _Misfit) else type(error).__name__
 
 
