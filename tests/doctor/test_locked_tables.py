@@ -3,6 +3,7 @@
 import contextlib
 import threading
 
+import pytest
 import sqlalchemy as sa
 
 from campus.proxies import pgbouncer
@@ -51,7 +52,7 @@ def named(findings, check):
 
 def test_lock_is_a_note_that_keeps_other_findings_and_leaves_no_setting(database_url, monkeypatch):
     monkeypatch.setattr(waits, "LOCK_WAIT", 0.1)
-    pooled = sa.create_engine(database_url)
+    pooled = sa.create_engine(database_url + "?timeout=0.1" * database_url.startswith("sqlite"))
     monkeypatch.setattr(pooled, "dispose", lambda: None)  # Another thread could come before it.
 
     def setting():
@@ -65,15 +66,13 @@ def test_lock_is_a_note_that_keeps_other_findings_and_leaves_no_setting(database
         with locked(engine, "post"):
             findings = check_database(pooled)
         assert setting() == before
+    if engine.dialect.name == "sqlite":  # Nothing can be read or written, so a gate must fail.
+        assert [(each.level, each.fix) for each in findings] == [("danger", database._FIND_LOCK)]
+        return
     [lock] = named(make_report(findings, "fp").findings, "locked")
     assert lock.level == "note"
-    if engine.dialect.name == "sqlite":
-        assert "no table was checked" in lock.text
-    else:
-        assert (
-            "for post. These tables were not checked either: reply, fencepost_outbox" in lock.text
-        )
-        assert {finding.level for finding in named(findings, "schema")} == {"ok"}
+    assert "for post. These tables were not checked either: reply, fencepost_outbox" in lock.text
+    assert {finding.level for finding in named(findings, "schema")} == {"ok"}
 
 
 def test_lock_beyond_max_late_warns_despite_a_statement_timeout(postgres_url):
@@ -89,7 +88,10 @@ def test_waiting_check_holds_no_lock_and_continues_after_the_migration(postgres_
     doctor = threading.Thread(
         target=lambda: findings.extend(check_database(postgres_url, max_late=600))
     )
-    waiting = "SELECT count(*) FROM pg_locks WHERE relation = 'reply'::regclass AND NOT granted"
+    waiting = (  # Its first, short attempt shares a transaction with the earlier tables.
+        "SELECT count(*) FROM pg_locks WHERE relation = 'reply'::regclass AND NOT granted "
+        "AND pid NOT IN (SELECT pid FROM pg_locks WHERE relation = 'post'::regclass)"
+    )
     with site(postgres_url) as engine, locked(engine, "reply") as migration:
         doctor.start()
         until_sync(lambda: migration.exec_driver_sql(waiting).scalar())
@@ -124,3 +126,52 @@ def test_pooler_without_a_free_connection_is_a_danger(postgres_url, monkeypatch)
             [finding] = check_database(url)
         until_sync(lambda: "fencepost-doctor" not in str(threading.enumerate()))
     assert (finding.level, finding.fix) == ("danger", database._FIND_LOAD)
+
+
+def test_more_tables_take_no_more_transactions(postgres_url):
+    begins = []
+    with site(postgres_url) as engine:
+        sa.event.listen(engine, "begin", begins.append)
+        for tables in (["post"], ["post", "reply"]):
+            begins.append("run")
+            assert "danger" not in {each.level for each in check_database(engine, tables)}
+    assert begins.index("run", 1) * 2 == len(begins)
+
+
+def test_engine_connects_in_the_calling_thread(sqlite_url):
+    threads = set()
+    with site(sqlite_url):
+        engine = sa.create_engine(sqlite_url)
+        sa.event.listen(engine, "checkout", lambda *_: threads.add(threading.current_thread()))
+        assert named(check_database(engine), "schema")
+    assert threads == {threading.current_thread()}
+
+
+def test_url_can_allow_a_slower_connect(sqlite_url, monkeypatch):
+    monkeypatch.setattr(waits, "LOCK_WAIT", 0)
+    monkeypatch.setattr(waits, "_SILENCE", 0)
+    monkeypatch.setattr(waits.Waits, "elapsed", 40)
+    monkeypatch.setattr(waits, "_PAUSE", 0.001)
+    with site(sqlite_url):
+        findings = check_database(f"{sqlite_url}?timeout=60")
+    assert "danger" not in {finding.level for finding in findings}
+
+
+@pytest.mark.parametrize(
+    ("step", "level"), [("_check_application_table", "danger"), ("read_undelivered", "note")]
+)
+def test_silence_is_a_danger_except_in_the_count(sqlite_url, monkeypatch, step, level):
+    ended = threading.Event()
+
+    def stall(*_):
+        monkeypatch.setattr(waits, "_SILENCE", 0)
+        monkeypatch.setattr(waits.Waits, "elapsed", 40)
+        ended.wait()
+        return []
+
+    monkeypatch.setattr(database, step, stall)
+    with site(sqlite_url):
+        findings = check_database(sqlite_url)
+        ended.set()
+        until_sync(lambda: "fencepost-doctor" not in str(threading.enumerate()))
+    assert (findings[-1].level, findings[-1].fix) == (level, database._FIND_LOAD)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from sqlalchemy import Column, Connection, Engine, MetaData, Table, inspect, select
+from sqlalchemy import Column, Connection, Engine, Inspector, MetaData, Table, inspect, select
 from sqlalchemy.exc import DBAPIError, NoSuchTableError
 
 from fencepost._context import ClientContext
@@ -62,6 +62,7 @@ _FIND_LOAD: Final = (
     "Check that the database server is running, and look for long transactions that occupy its "
     "connections or those of its pooler."
 )
+_URL_TIMEOUT: Final = re.compile(r"[?&](?:connect_)?timeout=(\d+)")
 _MAX_NAMED: Final = 30  # Tables.
 
 
@@ -85,15 +86,25 @@ def check_database(
         can_deliver: Whether Redis accepts the jobs of a relay, as far as that is known.
     """
     checks = _Checks(tables, expected, Waits(max_late))
-    if isinstance(database, str):
-        check = partial(urls.with_engine, database, checks.run, read_only=True)
-    else:
-        check = partial(urls.use, database, checks.run)
     try:
-        problems = [] if checks.waits.watch(check) else [checks.silence()]
+        problems = [] if _watch(database, checks) else [checks.silence()]
     except FencepostError as error:
         problems = [_failure(error)]
     return [*checks.findings, *problems, *check_outbox(checks.undelivered, client, can_deliver)]
+
+
+def _watch(database: str | Engine, checks: _Checks) -> bool:
+    """Run the checks in a thread, and return whether the database has answered them."""
+    watch = checks.waits.watch
+    if not isinstance(database, str):
+        # It connects in the calling thread, because a listener may read a thread-local tenant.
+        return urls.use(database, lambda engine: watch(partial(checks.run, engine.connect())))
+
+    def check() -> None:
+        urls.with_engine(database, lambda engine: checks.run(engine.connect()), read_only=True)
+
+    timeout = _URL_TIMEOUT.search(database)
+    return watch(check, float(timeout[1]) if timeout else 0)
 
 
 def _failure(error: FencepostError) -> Finding:
@@ -102,7 +113,7 @@ def _failure(error: FencepostError) -> Finding:
     if _BUSY.search(text):
         fix = _FIND_LOAD
     elif isinstance(cause := error.__cause__, DBAPIError) and failures.is_locked(cause):
-        fix = _FIND_LOCK  # A SQLite connection's own set-up can need a lock.
+        fix = _FIND_LOCK  # SQLite locks the whole file.
     return Finding("danger", "database", text, fix, _SQL_FEATURES)
 
 
@@ -116,9 +127,11 @@ class _Checks:
         self._selected = selected
         self._expected = expected
         self._unchecked: list[str] = []
+        self._is_counting = False
 
-    def run(self, engine: Engine) -> None:
-        with engine.connect() as connection:
+    def run(self, connection: Connection) -> None:
+        """Run every check, and close the connection."""
+        with connection:
             connection.detach()  # Its lock timeout must not return to the pool.
             try:
                 self._check_tables(connection)
@@ -132,7 +145,7 @@ class _Checks:
 
     def silence(self) -> Finding:
         """Describe a step that has got no answer. A count of many rows may only be slow."""
-        if self.waits.tables:
+        if self._is_counting:
             return self._gave_up("The database did not answer in time.", _FIND_LOAD)
         text = f"The database did not answer for {duration(self.waits.elapsed)}."
         return Finding("danger", "database", text, _FIND_LOAD, _SQL_FEATURES)
@@ -167,8 +180,11 @@ class _Checks:
             others = [t for t in others if t not in all_own and not t.startswith("fencepost_")]
         self._unchecked = [*all_own, *others]
 
-        def check(tables: list[str], read: Callable[[], Iterable[Finding]]) -> None:
-            self.findings += step(tables, read)
+        def check(
+            tables: list[str], read: Callable[[], Iterable[Finding]], *, shared: bool = False
+        ) -> None:
+            run = self.waits.shared_step if shared else self.waits.step
+            self.findings += run(connection, tables, read)
             self._unchecked = [name for name in self._unchecked if name not in tables]
 
         for problem in step((), partial(roles.check_writable, connection)):
@@ -176,7 +192,8 @@ class _Checks:
                 Finding("danger", "role", problem.text, problem.fix, _SQL_FEATURES)
             )
         for name in names:
-            check(own[name], partial(_check_own_tables, connection, name))
+            tables = [*own[name], load_schema(name).version_table.name]
+            check(tables, partial(_check_own_tables, connection, name))
         if not names:
             text = "The database has no fencepost tables that this role can see."
             fix = (
@@ -194,8 +211,9 @@ class _Checks:
         )
         if has_outbox:
             self._unchecked += own["outbox"]  # Its rows have yet to be counted.
+        check_table = partial(_check_application_table, connection, inspect(connection))
         for name in others:
-            check([name], partial(_check_application_table, connection, name, bool(self._selected)))
+            check([name], partial(check_table, name, bool(self._selected)), shared=True)
         if has_outbox:
             check(own["outbox"], partial(self._count_outbox, connection))
         for name in names:
@@ -204,7 +222,12 @@ class _Checks:
                 check([table.name], partial(estimate_table, connection, table, features))
 
     def _count_outbox(self, connection: Connection) -> Iterator[Finding]:
-        if (undelivered := read_undelivered(connection)) is not None:
+        self._is_counting = True
+        try:
+            undelivered = read_undelivered(connection)
+        finally:
+            self._is_counting = False
+        if undelivered is not None:
             self.undelivered = undelivered
             return
         text = (
@@ -232,15 +255,16 @@ def _check_own_tables(connection: Connection, name: str) -> Iterator[Finding]:
 
 
 def _check_application_table(
-    connection: Connection, qualified: str, is_selected: bool
+    connection: Connection, inspector: Inspector, qualified: str, is_selected: bool
 ) -> Iterator[Finding]:
     schema, _, name = qualified.rpartition(".") if is_selected else ("", "", qualified)
     try:
         with warnings.catch_warnings(action="ignore"):  # Unknown column types do not matter.
-            columns = inspect(connection).get_columns(name, schema or None)
+            columns = inspector.get_columns(name, schema or None)
     except (NoSuchTableError, DBAPIError) as error:  # MySQL hides a table with only column grants.
         if isinstance(error, DBAPIError) and is_interrupted(error):
             raise
+        connection.rollback()  # On PostgreSQL, the error would fail the next table too.
         text = f"The table {name} does not exist, or this role cannot read its definition."
         fix = "Check its name and the role's privileges."
         yield Finding("danger" if is_selected else "note", "role", text, fix, _JOURNALS)

@@ -52,19 +52,19 @@ class Waits:
     ) -> list[T]:
         """Call ``read`` in its own transaction, so that no migration waits for an earlier step.
 
-        The limit stays on a connection to MySQL or SQLite, which must therefore not be reused.
+        The limit stays on a connection to MySQL, which must therefore not be reused.
 
         Raises:
             Locked: ``read`` has timed out for ``seconds``.
         """
-        self.tables = tables
-        self._started = time.monotonic()
+        self._begin(tables)
+        connection.rollback()
         while True:
             try:
                 _limit_lock_waits(connection, max(self.seconds - self.elapsed, _PAUSE))
                 return list(read())
             except DBAPIError as error:
-                if error.connection_invalidated or not is_interrupted(error):
+                if not _can_wait(connection, error):
                     raise
                 if self.elapsed >= self.seconds:
                     raise Locked from error
@@ -72,11 +72,33 @@ class Waits:
                 connection.rollback()
             time.sleep(_PAUSE)  # The role's statement timeout or a deadlock ended the wait early.
 
-    def watch(self, check: Callable[[], object]) -> bool:
+    def shared_step(
+        self, connection: Connection, tables: Sequence[str], read: Callable[[], Iterable[T]]
+    ) -> list[T]:
+        """Call ``read`` in the open transaction, and as a ``step`` only if it has to wait.
+
+        Each new transaction queues again at a busy pooler, and a site can have hundreds of tables.
+        """
+        self._begin(tables)
+        try:
+            if not connection.in_transaction():
+                _limit_lock_waits(connection, _PAUSE)
+            return list(read())
+        except DBAPIError as error:
+            if not _can_wait(connection, error):
+                raise
+        return self.step(connection, tables, read)
+
+    def _begin(self, tables: Sequence[str]) -> None:
+        self.tables = tables
+        self._started = time.monotonic()
+
+    def watch(self, check: Callable[[], object], connect_timeout: float = 0) -> bool:
         """Call ``check`` in a thread, and return False if one of its steps gets no answer.
 
         No setting of the database ends a wait for a frozen server, or in the queue of a pooler.
         """
+        self._begin(())
         done: futures.Future[object] = futures.Future()
 
         def run() -> None:
@@ -90,7 +112,7 @@ class Waits:
             target=context.run, args=(run,), name="fencepost-doctor", daemon=True
         ).start()
         while not futures.wait([done], _PAUSE).done:
-            if self.elapsed > self.seconds + _SILENCE:
+            if self.elapsed > self.seconds + max(_SILENCE, connect_timeout):
                 return False
         done.result()
         return True
@@ -106,8 +128,12 @@ def wait_for_table(connection: Connection, table: Table) -> None:
     connection.execute(select(literal_column("1")).select_from(table).limit(0))
 
 
+def _can_wait(connection: Connection, error: DBAPIError) -> bool:
+    """Return whether to try again. SQLite has waited already, and its lock covers every table."""
+    is_usable = connection.dialect.name != "sqlite" and not error.connection_invalidated
+    return is_usable and is_interrupted(error)
+
+
 def _limit_lock_waits(connection: Connection, seconds: float) -> None:
-    if connection.dialect.name == "sqlite":
-        connection.exec_driver_sql(f"PRAGMA busy_timeout = {seconds * 1000:.0f}")
-    else:
+    if connection.dialect.name != "sqlite":
         dialects.limit_lock_waits(connection, seconds, mysql_tables=True)
