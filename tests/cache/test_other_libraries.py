@@ -15,7 +15,7 @@ asyncpg = pytest.importorskip("asyncpg")
 
 
 def documented_view(connection, product):
-    page = (ROOT / "docs/sqlalchemy.md").read_text("utf-8")
+    page = (ROOT / "docs/cache.md").read_text("utf-8")
     source = re.search(r"class ConnectionView.*?\n\n\n", page, re.DOTALL)[0]
     has_written = re.search(r"\| asyncpg \| `(.*)` \|", page)[1]
     names = {"SourceView": SourceView}
@@ -73,7 +73,8 @@ async def test_load_leaves_the_connection_of_a_cancelled_request(aclient, connec
     first = asyncio.create_task(price(left, 1))
     await until(lambda: in_use)
     second = asyncio.create_task(price(stays, 1))
-    await until(lambda: any(flight.callers == 2 for flight in cache._flights._by_name.values()))
+    [by_loop] = cache._flights._by_name.values()
+    await until(lambda: any(flight.callers == 2 for flight in by_loop.values()))
     first.cancel()
     with pytest.raises(asyncio.CancelledError):
         await first
