@@ -73,6 +73,6 @@ __all__ = [
     "UnknownItem",
     "WaitTimeout",
 ]
-__version__ = "1.5.0rc1"
+__version__ = "1.5.0"
 
 _moved.install()
