@@ -35,12 +35,14 @@ def run(settings: Settings) -> Iterator[Row]:
                 ("HTTP likes", "likes"),
                 ("HTTP reads", "details"),
                 ("HTTP board", "board"),
+                ("HTTP likes, new activities", "new"),
             ):
                 contestants = {
                     "fencepost": partial(_round, campus, workload),
                     "Starlette": partial(_round, baseline, workload),
                 }
-                yield compare(work, contestants, longer if workload == "likes" else settings)
+                writes = workload in ("likes", "new")
+                yield compare(work, contestants, longer if writes else settings)
             with redirect_stdout(sys.stderr):
                 if baseline.errors or not verify(campus, data):
                     raise RuntimeError("requests failed, or the cache and SQL differ")

@@ -9,6 +9,7 @@ from benches.rounds import Row, Settings, compare_clients
 from support.servers.valkey import ServerProcess
 
 PEERS = ("Flask-Caching", "dogpile.cache")
+CALL_PEERS = ("Flask-Caching", "Flask-Caching memoize", "dogpile.cache")
 INVALIDATION_PEERS = ("Flask-Caching delete_memoized", "Flask-Caching delete", "dogpile.cache")
 LOCAL_PEERS = ("cachetools",)
 NETWORK_DELAY = 0.0003
@@ -40,7 +41,7 @@ def run(settings: Settings) -> Iterator[Row]:
                 work, "functions", PEERS, settings, None, url=url, workload=workload
             )
     for work, workload in WORKLOADS.items():
-        peers = INVALIDATION_PEERS if workload.startswith("invalidate") else PEERS
+        peers = INVALIDATION_PEERS if workload.startswith("invalidate") else CALL_PEERS
         with ServerProcess(port=0) as server:
             yield compare_clients(
                 work, "functions", peers, settings, None, url=server.url, workload=workload

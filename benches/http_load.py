@@ -1,6 +1,7 @@
 """Load campus over HTTP with wrk: 64 connections, 200 activities, a new user per request.
 
-The activities start with about 490,000 likes of Zipf popularity.
+The activities start with about 490,000 likes of Zipf popularity. The workload ``new`` instead likes
+as many activities that are posted just before each round.
 
 By default, campus and the baseline (``benches.http_baseline``) take turns in paired rounds. With
 ``--sustain``, campus alone takes likes from an empty cache while its flush lag and memory are
@@ -80,28 +81,41 @@ class Service:
 
     def __init__(self, http: httpx.Client, pid: int, redis_pid: int) -> None:
         self.http = http
-        self.ids = [
-            http.post("/api/activities", json=_ACTIVITY).raise_for_status().json()["id"]
-            for _ in range(ACTIVITIES)
-        ]
+        self.posted: set[int] = set()
+        self.ids = self._post()
         main = psutil.Process(pid)
         self.web = [main, *(child for child in main.children() if child.pid != redis_pid)]
         self.redis = psutil.Process(redis_pid)
         self.acknowledged = self.errors = 0
         self.initial_likes = {item: TOP_LIKES // rank for rank, item in enumerate(self.ids, 1)}
 
+    def _post(self) -> list[int]:
+        ids = [
+            self.http.post("/api/activities", json=_ACTIVITY).raise_for_status().json()["id"]
+            for _ in range(ACTIVITIES)
+        ]
+        self.posted.update(ids)
+        return ids
+
     def settle(self) -> None:
         """Wait for background work, so that it does not slow the other service's round."""
 
     def load(self, workload: str, seconds: int) -> Round:
-        """Run wrk with the ``likes``, ``details`` or ``board`` workload."""
+        """Run wrk with the ``likes``, ``new``, ``details`` or ``board`` workload."""
+        ids = self.ids
+        if workload == "new":
+            workload = "likes"
+            ids = self._post()
+            for item in ids:  # An author sees the new activity before others like it.
+                self.http.get(f"/api/activities/{item}?user=ann").raise_for_status()
+            self.settle()
         web_cpu, redis_cpu = _cpu(*self.web), _cpu(self.redis)
         command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", "--timeout=30s"]
         if workload == "board":
             cookies = "; ".join(f"{name}={value}" for name, value in self.http.cookies.items())
             command += ["-H", f"Cookie: {cookies}"]
         command += ["-s", str(_SCRIPT), str(self.http.base_url), "--"]
-        command += [workload, secrets.token_hex(4), *map(str, self.ids)]
+        command += [workload, secrets.token_hex(4), *map(str, ids)]
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         self.settle()
         result = Round(
@@ -221,7 +235,7 @@ def start_baseline(workers: int) -> Iterator[Service]:
 def compare(campus: Campus, baseline: Service, rounds: int, seconds: int) -> None:
     """Print medians of paired rounds. The service that goes first alternates."""
     median = statistics.median
-    for workload in ("likes", "details", "board"):
+    for workload in ("likes", "details", "board", "new"):
         results: dict[Service, list[Round]] = {campus: [], baseline: []}
         for service in results:
             service.load(workload, 2)  # Warm connections, scripts and caches.
@@ -272,7 +286,7 @@ def verify(campus: Campus, data: Path) -> bool:
         if not rows == count == campus.http.get(f"/api/activities/{item}").json()["like_count"]
     ]
     # wrk does not count the requests in flight when it stops, so SQL can have a few more.
-    stored = sum(rows for item, _, rows in activities if item in campus.ids)
+    stored = sum(rows for item, _, rows in activities if item in campus.posted)
     stored -= sum(campus.initial_likes.values())
     print(f"{campus.acknowledged:,} likes acknowledged, {stored:,} in SQL, {campus.errors} errors")
     print(f"activities whose rows, count and cache differ: {different or 'none'}", flush=True)

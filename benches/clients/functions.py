@@ -111,7 +111,8 @@ async def flask_caching(
 
 
 flask_caching_delete = flask_caching
-flask_caching_delete_memoized = partial(flask_caching, memoize=True)
+flask_caching_memoize = partial(flask_caching, memoize=True)
+flask_caching_delete_memoized = flask_caching_memoize
 
 
 async def dogpile_cache(url: str, workload: str) -> AsyncIterator[RunRound]:
