@@ -786,7 +786,8 @@ async def test_unusual_exceptions_fail_only_their_job(
         "gone": "\\udcff",
         "mute": "Mute: <exception str() failed>",
         "next": "RuntimeError: handler raised StopIteration",
-        "hidden": "TypeError: misbehaves returned a coroutine; declare it with async def",
+        "hidden": "TypeError: misbehaves returned a coroutine; declare it with async def, and also the "
+        "wrapper of each decorator on it",
         "seat": "invalid argument 'seat' for 'sits': no row 10",
     }
 

@@ -5,13 +5,12 @@ import io
 import json
 import re
 import shlex
-import sqlite3
 
 import pytest
 from click.testing import CliRunner
 from django.conf import settings
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, transaction
 
 from fencepost._core.keys import lock_keys
 from fencepost.cli import main
@@ -66,11 +65,12 @@ def test_feature_that_was_added_without_migrate_is_a_danger(
     assert (passed, "The outbox tables lack" in text) == (False, True)
 
 
-def test_locked_database_ends_the_checks_after_max_late(configure, connect_database, sqlite_url):
-    connect_database(sqlite_url)
+def test_locked_table_ends_the_checks_after_max_late(configure, connect_database, postgres_url):
+    connect_database(postgres_url)
     configure(FENCEPOST={**settings.FENCEPOST, "GUARDS": ["default"]})
-    with contextlib.closing(sqlite3.connect(connection.settings_dict["NAME"])) as backup:
-        backup.executescript("PRAGMA journal_mode = DELETE; BEGIN EXCLUSIVE")
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    with transaction.atomic(), connection.cursor() as migration:
+        migration.execute("LOCK TABLE fencepost_version_guards")
         text, passed = doctor("--strict", "--max-late", "1s")
     assert (passed, "warning  locked" in text) == (False, True)
 
