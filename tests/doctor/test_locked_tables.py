@@ -157,10 +157,8 @@ def test_url_can_allow_a_slower_connect(sqlite_url, monkeypatch):
     assert "danger" not in {finding.level for finding in findings}
 
 
-@pytest.mark.parametrize(
-    ("step", "level"), [("_check_application_table", "danger"), ("read_undelivered", "note")]
-)
-def test_silence_is_a_danger_except_in_the_count(sqlite_url, monkeypatch, step, level):
+@pytest.mark.parametrize("step", ["_check_application_table", "read_undelivered"])
+def test_silence_in_a_later_step_is_a_danger(sqlite_url, monkeypatch, step):
     ended = threading.Event()
 
     def stall(*_):
@@ -174,4 +172,4 @@ def test_silence_is_a_danger_except_in_the_count(sqlite_url, monkeypatch, step, 
         findings = check_database(sqlite_url)
         ended.set()
         until_sync(lambda: "fencepost-doctor" not in str(threading.enumerate()))
-    assert (findings[-1].level, findings[-1].fix) == (level, database._FIND_LOAD)
+    assert (findings[-1].level, findings[-1].fix) == ("danger", database._FIND_LOAD)

@@ -127,7 +127,6 @@ class _Checks:
         self._selected = selected
         self._expected = expected
         self._unchecked: list[str] = []
-        self._is_counting = False
 
     def run(self, connection: Connection) -> None:
         """Run every check, and close the connection."""
@@ -136,24 +135,24 @@ class _Checks:
             try:
                 self._check_tables(connection)
             except Locked:  # Each further locked table would cost another wait.
-                cause = "A table seems to be locked, as by a migration or a backup."
-                self.findings.append(self._gave_up(cause, _FIND_LOCK))
+                self.findings.append(self._locked())
             step = partial(self.waits.step, connection, ())
             with suppress(Locked):  # These use none of the site's tables.
                 self.findings += step(partial(check_exposure, connection, _SQL_FEATURES))
                 self.findings += step(partial(_check_settings, connection))
 
     def silence(self) -> Finding:
-        """Describe a step that has got no answer. A count of many rows may only be slow."""
-        if self._is_counting:
-            return self._gave_up("The database did not answer in time.", _FIND_LOAD)
+        """Describe a step that has got no answer."""
         text = f"The database did not answer for {duration(self.waits.elapsed)}."
         return Finding("danger", "database", text, _FIND_LOAD, _SQL_FEATURES)
 
-    def _gave_up(self, cause: str, fix: str) -> Symptom:
+    def _locked(self) -> Symptom:
         current = self.waits.tables
         waited = self.waits.elapsed
-        text = f"{cause} The checks stopped after waiting {duration(waited)}"
+        text = (
+            "A table seems to be locked, as by a migration or a backup. "
+            f"The checks stopped after waiting {duration(waited)}"
+        )
         if current:
             text += f" for {' or '.join(current)}."
             if rest := [name for name in self._unchecked if name not in current]:
@@ -165,7 +164,9 @@ class _Checks:
             text += ", so no table was checked."
         # Without --max-late, the wait is too short for the report to show a symptom of that age.
         age = waited if self.waits.is_monitor else None
-        return Symptom("note", "locked", text, fix, _SQL_FEATURES, kind="locked databases", age=age)
+        return Symptom(
+            "note", "locked", text, _FIND_LOCK, _SQL_FEATURES, kind="locked databases", age=age
+        )
 
     def _check_tables(self, connection: Connection) -> None:
         step = partial(self.waits.step, connection)
@@ -222,12 +223,7 @@ class _Checks:
                 check([table.name], partial(estimate_table, connection, table, features))
 
     def _count_outbox(self, connection: Connection) -> Iterator[Finding]:
-        self._is_counting = True
-        try:
-            undelivered = read_undelivered(connection)
-        finally:
-            self._is_counting = False
-        if undelivered is not None:
+        if (undelivered := read_undelivered(connection)) is not None:
             self.undelivered = undelivered
             return
         text = (
