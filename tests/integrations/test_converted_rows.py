@@ -614,8 +614,10 @@ def test_control_without_its_dump_an_undeclared_class_is_stored_whole(monkeypatc
     assert written(Public | Problem, Account(id=1, name="Ann", password_hash=SECRET))[1]
 
 
+@pytest.mark.parametrize("lazy", ["select", "selectin"])
 @pytest.mark.parametrize("typed", [False, True])
-def test_collection_is_not_loaded_with_its_uncommitted_rows(session, typed):
+def test_collection_is_not_loaded_with_its_uncommitted_rows(session, typed, lazy, monkeypatch):
+    monkeypatch.setattr(sa.inspect(Friend).relationships["friends"], "lazy", lazy)
     Friend.__table__.create(session.connection())
     session.add(row := Friend(id=1))
     session.commit()
@@ -641,14 +643,54 @@ def test_alias_does_not_bypass_a_serializer(session, alias):
         assert written(Renamed, row)[0].label == "A"
 
 
-def test_loaded_relationship_leaves_the_other_parts_narrowed(session):
+def test_loaded_relationship_does_not_bring_the_fields_of_another_part(session):
     class Private(Public):
         password_hash: str
 
     row = session.get(User, 1, options=[orm.joinedload(User.team)])
     value = row, Private(id=1, name="Ann", password_hash=SECRET)
-    (user, other), has_secret = written(tuple[WithTeam, Public], value)
-    assert (user.team.title, other, has_secret) == ("Red", ANN, False)
+    assert written(tuple[WithTeam, Public], value) == ((WithTeam(id=1, name="Ann"), ANN), False)
+
+
+def test_loaded_relationship_runs_no_validator_twice(session):
+    class Cents(WithTeam):
+        @pydantic.field_validator("id")
+        @classmethod
+        def multiply(cls, value):
+            return value * 100
+
+    row = session.get(User, 1, options=[orm.joinedload(User.team)])
+    assert written(Cents, row)[0].id == 100
+
+
+def test_subclass_in_a_tuple_with_a_union_keeps_its_class():
+    @dataclass
+    class Special(Record):
+        pass
+
+    value = [Special(1, "Ann")], 1
+    assert written(tuple[list[Record | Problem], int], value)[0] == value
+
+
+def test_related_row_does_not_become_a_dict_of_all_its_columns(session):
+    @dataclass
+    class Member:
+        team: Problem | dict
+
+    row = session.get(User, 1)
+    with pytest.raises(Refused, match="cannot be converted to Member"):
+        written(Member | Problem, row)
+
+
+def test_alias_does_not_load_a_collection(session):
+    class Thread(pydantic.BaseModel):
+        replies: list[Circle] = pydantic.Field(validation_alias="friends")
+
+    Friend.__table__.create(session.connection())
+    session.add(row := Friend(id=1))
+    session.commit()
+    with pytest.raises(Refused, match=r"collection friends is not loaded.*refresh.*'friends'"):
+        written(Thread, row)
 
 
 def test_refusal_quotes_no_key_of_a_column():

@@ -91,6 +91,15 @@ def record_fields(cls: Any) -> list[str]:
     return [name for name in names if not name.startswith("__pydantic_")]
 
 
+def field_aliases(cls: Any) -> set[str]:
+    """Return the other attributes from which a pydantic model can read its fields."""
+    names = set()
+    for field in getattr(cls, "__pydantic_fields__", {}).values():
+        for choice in getattr(field.validation_alias, "choices", [field.validation_alias]):
+            names.add(getattr(choice, "path", [choice])[0])
+    return names - {None}
+
+
 def _variables(cls: Any, args: tuple[Any, ...]) -> dict[Any, Any]:
     """Return the value of each type variable of a generic class and of its bases."""
     variables = dict(zip(getattr(cls, "__parameters__", ()), args, strict=False))

@@ -43,7 +43,6 @@ from fencepost._core.serialization.values import (
     differences,
     may_have_rows,
     measure,
-    parts_of,
     to_standard,
 )
 from fencepost.errors import Refused
@@ -299,10 +298,11 @@ class Codec(Generic[T]):
 
         The exact format would store that object whole, with the fields that its dump hides.
         """
-        classes = set(map(type, parts_of(value))) - {cls for _, cls in declared_types(self._type)}
-        if any(map(field_names, classes)):
+        if self._rows.has_undeclared_record(value):
             with contextlib.suppress(Exception):
-                return self.decode_plain(self._encode(value))
+                result = self.decode_plain(self._encode(value))
+                if any(_is_other_class(*pair) for pair in differences(value, result)):
+                    return result
         return value
 
     def _convert_rows(self, value: Any, kinds: Set[Any], dumped: Any = NO_DUMP) -> Any:

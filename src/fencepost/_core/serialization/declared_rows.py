@@ -19,9 +19,10 @@ from fencepost._core.serialization import orm_rows
 from fencepost._core.serialization.allowed_types import (
     allowed_types,
     allows_anything,
+    field_aliases,
     record_fields,
 )
-from fencepost._core.serialization.hints import declared_types
+from fencepost._core.serialization.hints import declared_types, field_names
 from fencepost._core.serialization.partial_rows import missing_columns, warn_of_missing_columns
 from fencepost._core.serialization.row_conversion import UnconvertibleRow, convert_rows
 from fencepost._core.serialization.values import parts_of, rows_in, states_of
@@ -46,9 +47,10 @@ class DeclaredRows:
         self._allowed = allowed_types(annotation)
         self._subject = subject
         self._narrows = narrows
-        classes = {cls for _, cls in declared_types(annotation) if not orm_rows.mapper_of(cls)}
+        self._classes = {cls for _, cls in declared_types(annotation)}
+        classes = {cls for cls in self._classes if not orm_rows.mapper_of(cls)}
         self._records = [{*record_fields(cls)} for cls in classes]
-        self._fields: set[str] = set().union(*self._records, *map(_aliases, classes))
+        self._fields: set[str] = set().union(*self._records, *map(field_aliases, classes))
 
     def convert(self, value: Any, dumped: Any = NO_DUMP) -> Any:
         """Return a copy that has only allowed rows, or the value itself if it has no others.
@@ -86,6 +88,10 @@ class DeclaredRows:
             "column, but its dump does not fit the declared type; convert the row yourself"
         )
 
+    def has_undeclared_record(self, value: Any) -> bool:
+        """Return whether a value has a model or a dataclass whose class the type does not name."""
+        return any(map(field_names, set(map(type, parts_of(value))) - self._classes))
+
     def _dumps_nothing(self, state: Any) -> bool:
         """Return whether a row has lost every column that the declared type could take."""
         columns = state.mapper.column_attrs.keys()
@@ -101,10 +107,10 @@ class DeclaredRows:
         links = {state: names for state in distinct if (names := self._declared_links(state))}
         has_loaded = any(names & state.dict.keys() for state, names in links.items())
         if has_loaded and all(map(self._dumps_its_attributes, models)):
-            with contextlib.suppress(Exception):  # A row is refused, or a validator raises.
+            with contextlib.suppress(UnconvertibleRow):
                 converted = convert_rows(value, self._allowed, narrows=True, loads=False)
-                if not rows_in(converted):
-                    return self._dump(converted)  # This narrows the parts that are no rows.
+                if not (rows_in(converted) or self.has_undeclared_record(converted)):
+                    return converted
         for state, names in links.items():
             _warn_of_defaults(self._subject, state.class_.__name__, ", ".join(sorted(names)))
         return dumped
@@ -133,15 +139,6 @@ def _warn_of_defaults(subject: str, row: str, relationships: str) -> None:
         "defaults; if readers need them, convert the row yourself",
         *(subject, row, relationships),
     )
-
-
-def _aliases(cls: Any) -> set[str]:
-    """Return the other attributes from which a pydantic model can read its fields."""
-    names = set()
-    for field in getattr(cls, "__pydantic_fields__", {}).values():
-        for choice in getattr(field.validation_alias, "choices", [field.validation_alias]):
-            names.add(getattr(choice, "path", [choice])[0])
-    return names - {None}
 
 
 def _models(parts: Collection[Any]) -> list[Any]:

@@ -13,7 +13,12 @@ from typing import Any, Final
 import msgspec
 
 from fencepost._core.serialization import orm_rows
-from fencepost._core.serialization.allowed_types import AllowedType, allows_anything, record_fields
+from fencepost._core.serialization.allowed_types import (
+    AllowedType,
+    allows_anything,
+    field_aliases,
+    record_fields,
+)
 from fencepost._core.serialization.hints import lazy_signature
 from fencepost._core.serialization.partial_rows import missing_columns
 from fencepost._core.serialization.row_loads import LoadGuard
@@ -21,7 +26,7 @@ from fencepost.errors import Refused
 
 _ABSENT: Final = object()
 _QUERIES: Final = ("dynamic", "write_only")
-_LAZY: Final = ("select", True, "dynamic")
+_NEVER_LOADED: Final = ("noload", None)
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
@@ -87,7 +92,7 @@ class _Walk:
             except Exception as error:  # An application's validator or property may raise anything.
                 errors.append(error)
         has_dict_too = bool(errors) and any(each.cls is dict for each in allowed)
-        if has_dict_too and not records and _has_whole_dump(row):
+        if has_dict_too and not (records or self._narrows) and _has_whole_dump(row):
             return row.model_dump(by_alias=True, round_trip=True)
         if len(records) != 1:
             raise _refusal(row, allowed, [] if records else errors, fits_several=bool(records))
@@ -142,19 +147,21 @@ def _check_relationships(
         return
     if (step := (id(row), target.cls)) in ancestors:
         raise _Misfit("its relationships form a cycle")
-    for name in target.fields.keys() & mapper.relationships.keys():
-        link = mapper.relationships[name]
-        state = getattr(row, orm_rows.STATE)
-        if link.uselist and link.lazy in _LAZY and state.has_identity and name not in state.dict:
+    state = getattr(row, orm_rows.STATE)
+    unloaded = (target.fields.keys() | field_aliases(target.cls)) - state.dict.keys()
+    for link in mapper.relationships:
+        would_load = state.has_identity and link.key in unloaded and link.lazy not in _NEVER_LOADED
+        if would_load and link.uselist:
             raise _Misfit(
-                f"its collection {name} is not loaded; if readers must not see all of it, "
+                f"its collection {link.key} is not loaded; if readers must not see all of it, "
                 "call invalidate() instead of writing the row"
             )
+    for name in target.fields.keys() & mapper.relationships.keys():
         allowed = target.fields[name]
         items = [member for each in allowed for member in each.part(0)]
         for inner in filter(_is_record, allowed + items):
             related = _read(row, name)
-            rows = _parts(related).values() if link.uselist else [related]
+            rows = _parts(related).values() if mapper.relationships[name].uselist else [related]
             for each in rows:
                 _check_relationships(each, inner, ancestors | {step})
 
@@ -228,7 +235,8 @@ def _to_refresh(row: Any, allowed: list[AllowedType]) -> set[str]:
     """Return the attributes that a row has not loaded, and that its conversion or dump needs."""
     if (state := getattr(row, orm_rows.STATE, None)) is None:
         return set()
-    if wanted := {name for each in filter(_is_record, allowed) for name in each.fields}:
+    records = filter(_is_record, allowed)
+    if wanted := {name for each in records for name in (*each.fields, *field_aliases(each.cls))}:
         queries = {link.key for link in state.mapper.relationships if link.lazy in _QUERIES}
         return wanted.intersection(state.unloaded) - queries
     return missing_columns(state) if hasattr(row, "model_dump") else set()
