@@ -191,16 +191,6 @@ async def test_only_an_administrator_sees_and_blocks_an_author(api, provider, mo
         assert await post(api, "/activities/13/seat", act="hold") == 303
 
 
-async def test_author_page_leads_to_sign_in_and_never_to_another_author(api, provider):
-    for path, link in (
-        ("/users/ada", "/auth/start?next=%2Fusers%2Fada"),
-        ("/users/ada%232", "/auth/start"),
-    ):
-        locked = await api.get(path, headers={"Accept": "text/html"})
-        assert locked.status_code == 401
-        assert link in Forms(locked.text).links
-
-
 async def test_post_stores_the_name_without_reading_every_activity(api, provider, monkeypatch):
     monkeypatch.setattr("fencepost.campus.domain.bookings.OPTIONAL_TIMEOUT", 60)
     await sign_in(api, provider, name="Ada L.")

@@ -31,7 +31,7 @@ PAGES = [
     Route("/activities/{id}/like", shareable(board.like), methods=["POST"]),
     Route("/activities/{id}/edit", shareable(board.edit), methods=["GET", "POST"]),
     Route("/activities/{id}/delete", shareable(board.delete), methods=["GET", "POST"]),
-    Route("/users/{user}", shareable(author.author), methods=["GET", "POST"]),
+    Route("/users/{user}", author.author, methods=["GET", "POST"]),
     Route("/hot", shareable(hot.hot)),
     Route("/activities/{id}/seat", shareable(seats.seat), methods=["GET", "POST"]),
     Route("/seats", shareable(seats.seats)),

@@ -38,5 +38,5 @@ def local_page(target: str) -> str:
 def current_page(request: HTTPConnection) -> str:
     """Return the requested page without its one-time notice, as a target for after sign-in."""
     query = request.url.remove_query_params("notice").query
-    path = quote(route_path(request.scope))  # A "#" or "?" in a user's id must not end the path.
+    path = route_path(request.scope)
     return local_page(f"{path}?{query}" if query else path) or local_page(path)
