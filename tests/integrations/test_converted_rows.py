@@ -285,15 +285,15 @@ def test_union_takes_the_one_class_that_fits(row):
 
 @pytest.mark.parametrize("typed", [False, True])
 def test_related_row_is_narrowed(row, typed):
-    if not sa.inspect(row).expired:
-        assert row.team
+    class Player(Public):
+        team: TeamBase
 
     @dataclass
     class Member:
-        team: TeamBase | None = None
+        team: TeamBase
 
     team = TeamBase(title="Red")
-    assert written(WithTeam, row, typed) == (WithTeam(id=1, name="Ann", team=team), False)
+    assert written(Player, row, typed) == (Player(id=1, name="Ann", team=team), False)
     assert written(Member, row, typed) == (Member(team), False)
 
 
@@ -380,10 +380,9 @@ class Card(Model, table=True):
 
 def test_serializer_may_read_a_column_that_the_class_lacks(session):
     session.add(row := Card(id=1, name="Ann", number=SECRET, team=session.get(Team, 1)))
+    session.commit()
     expected = WithTeam(id=1, name="Ann", team=TeamBase(title="Red"))
-    for end in (session.flush, session.commit):
-        end()
-        assert written(WithTeam, row) == (expected, False)
+    assert written(WithTeam, row) == (expected, False)
 
 
 class Picky(Public):
@@ -426,20 +425,43 @@ def test_loaded_sqlmodel_row_sends_no_query_and_names_an_omitted_relationship(se
     assert caplog.text.count("a User row is converted without its relationships (team)") == 1
 
 
-def test_loaded_relationship_is_kept_beside_a_field_that_the_row_lacks(session):
-    class Profile(WithTeam):
-        is_following: bool = False
+@pytest.mark.parametrize("typed", [False, True])
+def test_dump_omits_a_loaded_relationship_and_the_advice_keeps_it(session, caplog, typed):
+    row = session.get(User, 1, options=[orm.joinedload(User.team)])
+    assert written(WithTeam, row, typed) == (WithTeam(id=1, name="Ann"), False)
+    assert "without its relationships (team)" in caplog.text
+    assert "remove those defaults" in caplog.text
+
+    class WithoutDefault(Public):
+        team: TeamBase | None
+
+    converted, has_secret = written(WithoutDefault, row, typed)
+    assert (converted.team, has_secret) == (TeamBase(title="Red"), False)
+
+
+def test_loaded_relationship_leaves_a_column_in_its_declared_type(session):
+    @dataclass
+    class Visit:
+        seen_at: str
+        team: TeamBase | None = None
 
     row = session.get(User, 1, options=[orm.joinedload(User.team)])
-    assert written(Profile, row) == (Profile(id=1, name="Ann", team=TeamBase(title="Red")), False)
+    row.seen_at = datetime(2026, 1, 2)
+    assert written(Visit, row)[0].seen_at == "2026-01-02T00:00:00"
 
 
-def test_dump_gains_no_relationship_that_would_stay_whole(session):
-    class Open(Public):
-        team: Any = None
+@pytest.mark.parametrize("typed", [False, True])
+def test_loaded_relationship_leaves_a_page_in_its_declared_class(session, typed):
+    class Titled(Public):
+        team: str = ""
+
+        @pydantic.field_validator("team", mode="before")
+        @classmethod
+        def title(cls, team):
+            return team and f"Team {team.id}"
 
     row = session.get(User, 1, options=[orm.joinedload(User.team)])
-    assert written(Open, row) == (Open(id=1, name="Ann"), False)
+    assert type(written(Listing[Titled], {"items": [row]}, typed)[0]) is Listing[Titled]
 
 
 class Friend(Base):
@@ -533,7 +555,8 @@ def test_control_attributes_alone_bypass_a_serializer(session, monkeypatch):
 
 def test_conversion_leaves_the_session_as_it_was(session):
     for model in (PlainUser, User):
-        row = session.get(model, 1, options=[orm.joinedload(model.team)])
+        row = session.get(model, 1)
+        session.commit()
         assert written(WithTeam, row)[0].team.title == "Red"
         assert session.autoflush
         assert not session.dispatch.do_orm_execute
@@ -690,6 +713,18 @@ def test_alias_does_not_load_a_collection(session):
     session.add(row := Friend(id=1))
     session.commit()
     with pytest.raises(Refused, match=r"collection friends is not loaded.*refresh.*'friends'"):
+        written(Thread, row)
+
+
+def test_related_row_under_an_alias_does_not_load_a_collection(session):
+    class Thread(pydantic.BaseModel):
+        replies: list[Circle] = pydantic.Field(validation_alias="friends")
+
+    Friend.__table__.create(session.connection())
+    session.add(row := Friend(id=1, friends=[Friend(id=2)]))
+    session.commit()
+    assert row.friends
+    with pytest.raises(Refused, match="collection friends is not loaded"):
         written(Thread, row)
 
 

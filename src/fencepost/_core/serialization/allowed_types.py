@@ -91,13 +91,14 @@ def record_fields(cls: Any) -> list[str]:
     return [name for name in names if not name.startswith("__pydantic_")]
 
 
-def field_aliases(cls: Any) -> set[str]:
-    """Return the other attributes from which a pydantic model can read its fields."""
-    names = set()
-    for field in getattr(cls, "__pydantic_fields__", {}).values():
+def field_aliases(cls: Any) -> dict[str, str]:
+    """Map each other attribute that a pydantic model can read to the field that it fills."""
+    aliases = {}
+    for name, field in getattr(cls, "__pydantic_fields__", {}).items():
         for choice in getattr(field.validation_alias, "choices", [field.validation_alias]):
-            names.add(getattr(choice, "path", [choice])[0])
-    return names - {None}
+            if choice is not None:
+                aliases[getattr(choice, "path", [choice])[0]] = name
+    return aliases
 
 
 def _variables(cls: Any, args: tuple[Any, ...]) -> dict[Any, Any]:

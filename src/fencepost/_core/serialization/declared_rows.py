@@ -25,7 +25,7 @@ from fencepost._core.serialization.allowed_types import (
 from fencepost._core.serialization.hints import declared_types, field_names
 from fencepost._core.serialization.partial_rows import missing_columns, warn_of_missing_columns
 from fencepost._core.serialization.row_conversion import UnconvertibleRow, convert_rows
-from fencepost._core.serialization.values import parts_of, rows_in, states_of
+from fencepost._core.serialization.values import parts_of, states_of
 
 NO_DUMP: Final = object()
 
@@ -70,9 +70,10 @@ class DeclaredRows:
         if dumped is not NO_DUMP:
             models = _models(parts)
             if not any(map(self._dumps_nothing, _distinct(models))):
-                return self._complete(value, dumped, models)
+                self._warn_of_omissions(models)
+                return dumped
         try:
-            converted = convert_rows(value, self._allowed, narrows=self._narrows, loads=True)
+            converted = convert_rows(value, self._allowed, narrows=self._narrows)
         except UnconvertibleRow as error:
             # A validator's error would quote the row's columns.
             raise UnconvertibleRow(f"{self._subject} cannot be stored: {error}") from None
@@ -82,7 +83,9 @@ class DeclaredRows:
         if all(map(self._dumps_its_attributes, models)):
             return converted
         with contextlib.suppress(Exception):  # An application's validator may raise anything.
-            return self._complete(value, self._dump(value), models)
+            dumped = self._dump(value)
+            self._warn_of_omissions(models)
+            return dumped
         raise UnconvertibleRow(
             f"{self._subject} cannot be stored: a row's serializer hides or changes a declared "
             "column, but its dump does not fit the declared type; convert the row yourself"
@@ -98,22 +101,13 @@ class DeclaredRows:
         wanted = self._fields.intersection(columns) or columns
         return bool(missing_columns(state) and state.dict.keys().isdisjoint(wanted))
 
-    def _complete(self, value: Any, dumped: Any, models: list[Any]) -> Any:
-        """Add the loaded relationships that a dump omits, or else log which fields get defaults."""
-        distinct = _distinct(models)
-        for state in distinct:
+    def _warn_of_omissions(self, models: list[Any]) -> None:
+        """Log which declared fields get their defaults, because a dump omits them."""
+        for state in _distinct(models):
             if missing_columns(state) & self._fields:
                 warn_of_missing_columns(state)
-        links = {state: names for state in distinct if (names := self._declared_links(state))}
-        has_loaded = any(names & state.dict.keys() for state, names in links.items())
-        if has_loaded and all(map(self._dumps_its_attributes, models)):
-            with contextlib.suppress(UnconvertibleRow):
-                converted = convert_rows(value, self._allowed, narrows=True, loads=False)
-                if not (rows_in(converted) or self.has_undeclared_record(converted)):
-                    return converted
-        for state, names in links.items():
-            _warn_of_defaults(self._subject, state.class_.__name__, ", ".join(sorted(names)))
-        return dumped
+            if names := self._declared_links(state):
+                _warn_of_defaults(self._subject, state.class_.__name__, ", ".join(sorted(names)))
 
     def _declared_links(self, state: Any) -> set[str]:
         """Return the relationships of a row that are fields of a class to which it may be converted."""
@@ -136,7 +130,8 @@ class DeclaredRows:
 def _warn_of_defaults(subject: str, row: str, relationships: str) -> None:
     warn_after_load(
         "in %s, a %s row is converted without its relationships (%s), so those fields get their "
-        "defaults; if readers need them, convert the row yourself",
+        "defaults; if readers must see only some related rows, call invalidate() instead of writing "
+        "the row. If they may see all of them, remove those defaults from the declared class",
         *(subject, row, relationships),
     )
 

@@ -34,19 +34,18 @@ class UnconvertibleRow(Refused):
     """A row is not allowed by the declared type, and cannot be converted to it."""
 
 
-def convert_rows(value: Any, allowed: list[AllowedType], *, narrows: bool, loads: bool) -> Any:
+def convert_rows(value: Any, allowed: list[AllowedType], *, narrows: bool) -> Any:
     """Return a copy that has only allowed rows, or the value itself if it has no others.
 
     Args:
         value: Any value. It is not changed.
         allowed: Its declared types.
         narrows: Whether the row of a subclass is converted too, unless the declared class is mapped.
-        loads: Whether a sync session may load the attributes that a row lacks.
 
     Raises:
         UnconvertibleRow: A row fits no declared class, or more than one.
     """
-    with LoadGuard(loads=loads) as guard:
+    with LoadGuard() as guard:
         return _Walk(guard, narrows=narrows).convert(value, allowed)
 
 
@@ -148,7 +147,8 @@ def _check_relationships(
     if (step := (id(row), target.cls)) in ancestors:
         raise _Misfit("its relationships form a cycle")
     state = getattr(row, orm_rows.STATE)
-    unloaded = (target.fields.keys() | field_aliases(target.cls)) - state.dict.keys()
+    sources = {name: name for name in target.fields} | field_aliases(target.cls)
+    unloaded = sources.keys() - state.dict.keys()
     for link in mapper.relationships:
         would_load = state.has_identity and link.key in unloaded and link.lazy not in _NEVER_LOADED
         if would_load and link.uselist:
@@ -156,8 +156,8 @@ def _check_relationships(
                 f"its collection {link.key} is not loaded; if readers must not see all of it, "
                 "call invalidate() instead of writing the row"
             )
-    for name in target.fields.keys() & mapper.relationships.keys():
-        allowed = target.fields[name]
+    for name in sources.keys() & mapper.relationships.keys():
+        allowed = target.fields[sources[name]]
         items = [member for each in allowed for member in each.part(0)]
         for inner in filter(_is_record, allowed + items):
             related = _read(row, name)

@@ -11,14 +11,13 @@ from fencepost._core.serialization.orm_rows import STATE
 
 
 class LoadGuard:
-    """A block in which a row's session loads only if it is sync and ``loads`` is true.
+    """A block in which a row's session loads only if it is sync.
 
     A failed query of a sync session can abort the application's transaction. The block therefore
     raises its error at the end, even if a validator has caught it.
     """
 
-    def __init__(self, *, loads: bool) -> None:
-        self._loads = loads
+    def __init__(self) -> None:
         self._undo = contextlib.ExitStack()
         self._sessions: set[Any] = set()
         self._failure: Exception | None = None
@@ -40,7 +39,7 @@ class LoadGuard:
 
         self._sessions.add(session)
         listener: Callable[[Any], Any] = self._load
-        if state.async_session is not None or not self._loads:
+        if state.async_session is not None:
             listener = _refuse_load
             self._undo.enter_context(session.no_autoflush)
         event.listen(session, "do_orm_execute", listener, insert=True)
