@@ -66,9 +66,9 @@ from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, ViewCheck
 from fencepost.cache.scripts import Wait, Won
 from fencepost.errors import FencepostError, Overloaded, RefreshRejected, Refused, WaitTimeout
 
+WAIT_ADVICE: Final = "if loads take that long, increase load_timeout, and also wait if it is set"
 POLL_BACKOFF: Final = Backoff(0.005, 0.2)
 POLLS_BEFORE_SUBSCRIBING: Final = 2
-WAIT_ADVICE: Final = "if loads take that long, increase load_timeout, and also wait if it is set"
 """A load that finishes within a few polls is not worth a subscription."""
 RECHECK: Final = 1.0
 """Seconds between the polls of a subscribed waiter, in case a notification is lost."""
