@@ -426,17 +426,34 @@ def test_loaded_sqlmodel_row_sends_no_query_and_names_an_omitted_relationship(se
 
 
 @pytest.mark.parametrize("typed", [False, True])
-def test_dump_omits_a_loaded_relationship_and_the_advice_keeps_it(session, caplog, typed):
+def test_advice_for_an_omitted_relationship_gives_the_current_one(client, session, caplog, typed):
+    cache = client.cache("users", intent=600, **({"type": WithTeam} if typed else {}))
+
+    @cache.cached("user:{id}", complete_key=True)
+    def profile(id: int) -> WithTeam:
+        row = session.get(User, id)
+        return WithTeam(id=row.id, name=row.name, team=TeamBase(title=row.team.title))
+
+    session.add(Team(id=2, title="Blue", token=SECRET))
+    session.commit()
     row = session.get(User, 1, options=[orm.joinedload(User.team)])
-    assert written(WithTeam, row, typed) == (WithTeam(id=1, name="Ann"), False)
+    cache.set(profile.key(1), row)
+    assert profile(1).team is None
     assert "without its relationships (team)" in caplog.text
-    assert "remove those defaults" in caplog.text
+    assert "with invalidate()" in caplog.text
 
-    class WithoutDefault(Public):
-        team: TeamBase | None
+    row.team_id = 2
+    session.commit()
+    profile.invalidate(1)
+    assert profile(1).team.title == "Blue"
 
-    converted, has_secret = written(WithoutDefault, row, typed)
-    assert (converted.team, has_secret) == (TeamBase(title="Red"), False)
+
+def test_warning_names_an_omitted_relationship_under_an_alias(session, caplog):
+    class Member(Public):
+        group: TeamBase | None = pydantic.Field(None, validation_alias="team")
+
+    assert written(Member, session.get(User, 1))[0].group is None
+    assert "without its relationships (team)" in caplog.text
 
 
 def test_loaded_relationship_leaves_a_column_in_its_declared_type(session):
