@@ -440,7 +440,7 @@ def test_advice_for_an_omitted_relationship_gives_the_current_one(client, sessio
     cache.set(profile.key(1), row)
     assert profile(1).team is None
     assert "without its relationships (team)" in caplog.text
-    assert "with invalidate()" in caplog.text
+    assert "call invalidate() instead of caching it" in caplog.text
 
     row.team_id = 2
     session.commit()
@@ -448,12 +448,18 @@ def test_advice_for_an_omitted_relationship_gives_the_current_one(client, sessio
     assert profile(1).team.title == "Blue"
 
 
-def test_warning_names_an_omitted_relationship_under_an_alias(session, caplog):
-    class Member(Public):
-        group: TeamBase | None = pydantic.Field(None, validation_alias="team")
+@pytest.mark.parametrize("model", [PlainUser, User])
+def test_changed_foreign_key_needs_a_refresh_of_its_relationship(session, model):
+    class Player(Public):
+        team: TeamBase
 
-    assert written(Member, session.get(User, 1))[0].group is None
-    assert "without its relationships (team)" in caplog.text
+    session.add(Team(id=2, title="Blue", token=SECRET))
+    row = session.get(model, 1, options=[orm.joinedload(model.team)])
+    row.team_id = 2
+    session.flush()
+    assert written(Player, row)[0].team.title == "Red"
+    session.refresh(row, ["team"])
+    assert written(Player, row)[0].team.title == "Blue"
 
 
 def test_loaded_relationship_leaves_a_column_in_its_declared_type(session):

@@ -49,8 +49,8 @@ class DeclaredRows:
         self._narrows = narrows
         self._classes = {cls for _, cls in declared_types(annotation)}
         classes = {cls for cls in self._classes if not orm_rows.mapper_of(cls)}
-        self._records = [{*record_fields(cls), *field_aliases(cls)} for cls in classes]
-        self._fields: set[str] = set().union(*self._records)
+        self._records = [{*record_fields(cls)} for cls in classes]
+        self._fields: set[str] = set().union(*self._records, *map(field_aliases, classes))
 
     def convert(self, value: Any, dumped: Any = NO_DUMP) -> Any:
         """Return a copy that has only allowed rows, or the value itself if it has no others.
@@ -130,8 +130,8 @@ class DeclaredRows:
 def _warn_of_defaults(subject: str, row: str, relationships: str) -> None:
     warn_after_load(
         "in %s, a %s row is converted without its relationships (%s), so those fields get their "
-        "defaults; if readers need them, let the function or loader build the declared class, and "
-        "replace each write of such a row with invalidate()",
+        "defaults; if readers need them, let the function or loader load them and build the "
+        "declared class. After you have saved such a row, call invalidate() instead of caching it",
         *(subject, row, relationships),
     )
 
