@@ -6,12 +6,14 @@ import inspect
 import secrets
 import threading
 from concurrent.futures import Future
+from types import SimpleNamespace
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Client
 from fencepost.jobs import outbox
+from fencepost.journal.pairing import presence
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
 from support.network import servers
@@ -45,6 +47,18 @@ async def in_thread(function, *args, **kwargs):
     return await asyncio.wrap_future(result)
 
 
+def wait_for_releases():
+    """Wait until the renewal thread has released the leases of all closed clients.
+
+    After an outage, ``aclose()`` does not wait for that. A release that started while the test's event
+    loop was ending would fail the test.
+    """
+    reached = threading.Event()
+    presence._to_release.append(SimpleNamespace(release=reached.set))
+    presence._renewer.start(needed=True)
+    assert reached.wait(60)
+
+
 class SqlSite:
     """Use it with ``async with``. ``direct_url`` reaches the database despite any fault."""
 
@@ -65,6 +79,8 @@ class SqlSite:
     async def __aexit__(self, *exc_info):
         await self.leave()
         await self.close_client()
+        if self.is_async:
+            await in_thread(wait_for_releases)
         await self.call(self.engine.dispose)
 
     async def call(self, function, *args, **kwargs):
