@@ -14,6 +14,7 @@ from sqlalchemy.exc import PendingRollbackError
 from compat.application import DECADE, KEYS, ORDER, USERS, Shop, campus, observable_names
 from compat.application_0_4 import Library
 from compat.application_0_11 import KINDS, Forum
+from compat.application_1_5 import Blog
 from fencepost import Client, FenceRefused
 from fencepost.doctor.schemas import SCHEMA_MODULES, load_schema
 from fencepost.jobs import outbox
@@ -144,12 +145,26 @@ def test_cached_likers_dead_letters_and_waiting_jobs_are_whole(embedded, engine)
 
 
 @pytest.mark.essential
-@pytest.mark.parametrize("fixture_folder", ["v0.11.1/reactions/sqlite"], indirect=True)
+@pytest.mark.parametrize(
+    "fixture_folder", ["v0.11.1/reactions/sqlite", "v1.5.0/reactions/sqlite"], indirect=True
+)
 def test_cached_pending_and_dead_lettered_reactions_are_whole(embedded, engine):
     with Client.from_url(embedded.url, budget=30, defaults=NEWEST) as client:
         hide_restart(client)
         for name in KINDS:
             Forum(client, engine, name).check()
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("restarted", [False, True])
+@pytest.mark.parametrize("fixture_folder", ["v1.5.0/format-1/sqlite"], indirect=True)
+def test_pending_likes_and_dead_letters_of_format_1_are_whole(client, engine, restarted):
+    if not restarted:
+        hide_restart(client)
+    blog = Blog(client, engine)
+    assert blog.formats() == {b"1"}
+    assert blog.hashes()
+    blog.check()
 
 
 def test_campus_data_is_whole_and_observable_names_remain(

@@ -26,6 +26,7 @@ ALL_RELEASES = {
     "1.2.0": "7180c1e",
     "1.3.0": "d876200",
     "1.4.0": "3164bdb",
+    "1.5.0": "f9d63e1",
 }
 PREVIOUS_VERSION = list(ALL_RELEASES)[-1]
 PREVIOUS_RELEASE = ALL_RELEASES[PREVIOUS_VERSION]
