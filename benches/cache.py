@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, wait
 from functools import partial
 
-from benches.clients import DEFAULTS
 from benches.delay import delayed
 from benches.rounds import Row, Settings, compare_clients, server_cpu
 from fencepost import Client, FencepostError
@@ -66,7 +65,7 @@ def _busy_key_process(url: str, cached: bool, seconds: float) -> tuple[int, int,
         time.sleep(LOAD_TIME)
         return 42
 
-    with Client.from_url(url, defaults=DEFAULTS) as client:
+    with Client.from_url(url) as client:
         read = partial(client.cache("reports").get, "sales", report) if cached else report
         end = time.monotonic() + seconds
 
@@ -91,7 +90,7 @@ def busy_key(settings: Settings) -> Iterator[Row]:
     for work, cached in (("Uncached function", False), ("fencepost", True)):
         with (
             ServerProcess(port=0) as server,
-            Client.from_url(server.url, defaults=DEFAULTS) as writer,
+            Client.from_url(server.url) as writer,
             ProcessPoolExecutor(2, spawn) as pool,
         ):
             running = [

@@ -16,7 +16,7 @@ from functools import partial
 
 import psutil
 
-from benches.clients import DEFAULTS, Stopwatch, for_each
+from benches.clients import Stopwatch, for_each
 from benches.clients.cache import VALUE, load
 from benches.database import like_store, postgres
 from benches.rounds import Row, Settings, server_cpu, server_memory
@@ -135,9 +135,7 @@ def _measure(workload: Workload, size: int, url: str, database: str) -> Row:
         memory.append((psutil.Process().memory_info().rss, server_memory(url)))
 
     async def main() -> Row:
-        async with AsyncClient.from_url(
-            url, namespace=f"n{os.getpid()}", defaults=DEFAULTS
-        ) as client:
+        async with AsyncClient.from_url(url, namespace=f"n{os.getpid()}") as client:
             # Import the features and connect before measuring.
             client.cache("warm", ttl=1), client.jobs("warm")
             await client.likes("warm", store=store).check()

@@ -14,7 +14,6 @@ from typing import cast
 import redis
 import sqlalchemy as sa
 
-from benches.clients import DEFAULTS
 from benches.database import like_store, postgres
 from benches.rounds import Row, Settings
 from fencepost import Client
@@ -134,7 +133,7 @@ def _worker(pipe: Connection, url: str, namespace: str, database: str, role: Rol
     store = like_store(database)
     statements: list[None] = []
     sa.event.listen(store.engine, "before_cursor_execute", lambda *_: statements.append(None))
-    client = Client.from_url(url, namespace=namespace, defaults=DEFAULTS)
+    client = Client.from_url(url, namespace=namespace)
     with role(client, store):
         while True:
             pipe.recv()

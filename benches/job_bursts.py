@@ -11,7 +11,6 @@ import sys
 import threading
 import time
 
-from benches.clients import DEFAULTS
 from benches.rounds import server_cpu
 from fencepost import Client
 from fencepost.jobs import ConcurrencyLimit, RateLimit
@@ -24,7 +23,7 @@ def delay(count: int, *, by_name: bool, worker_first: bool) -> tuple[float, floa
     started, finish = threading.Event(), threading.Event()
     with (
         ServerProcess(port=0) as server,
-        Client.from_url(server.url, timeout=60, defaults=DEFAULTS) as client,
+        Client.from_url(server.url, timeout=60) as client,
     ):
         queue = client.jobs("bursts")
 
@@ -60,7 +59,7 @@ def floor(count: int) -> float:
     """Return the CPU time of reading the arguments of a burst with plain commands."""
     with (
         ServerProcess(port=0) as server,
-        Client.from_url(server.url, timeout=60, defaults=DEFAULTS) as client,
+        Client.from_url(server.url, timeout=60) as client,
     ):
         sender = client.jobs("bursts").task("call")
         sender.queue.add_many([sender.message("busy", user) for user in range(count)])

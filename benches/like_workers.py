@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from benches.clients import DEFAULTS, Round
+from benches.clients import Round
 from benches.database import ARCHIVED_POSTS, CURRENT_POSTS, like_store, postgres
 from benches.likes import LIKES, WRONG_COUNTS
 from benches.peers import NotInstalled
@@ -112,7 +112,7 @@ def run(settings: Settings) -> Iterator[Row]:
     with (
         postgres(LIKES, ARCHIVED_POSTS, first_old=-ARCHIVED_POSTS) as database,
         ServerProcess(port=0, aof="everysec") as server,
-        Client.from_url(server.url, timeout=30, defaults=DEFAULTS) as client,
+        Client.from_url(server.url, timeout=30) as client,
     ):
         database.execute("ALTER TABLE posts ADD title text NOT NULL DEFAULT repeat('title ', 12)")
         client.command("CONFIG", "SET", "auto-aof-rewrite-percentage", 0)

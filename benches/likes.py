@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
-from benches.clients import DEFAULTS, Round
+from benches.clients import Round
 from benches.database import CURRENT_POSTS, OLD_POSTS, POSTS, like_store, postgres, postgres_cpu
 from benches.delay import delayed
 from benches.plans import check_plans
@@ -118,7 +118,7 @@ def _site(
         else:
             server = stack.enter_context(ServerProcess(port=0, aof="everysec"))
         nodes = [node.url for node in server.nodes] if cluster else [server.url]
-        client = stack.enter_context(Client.from_url(server.url, timeout=30, defaults=DEFAULTS))
+        client = stack.enter_context(Client.from_url(server.url, timeout=30))
         options = LikeOptions(
             memory=10**9,  # The default does not hold ten million likes.
             auto_flush=False,  # The CPU time of this process is not counted.

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 import redis
 import sqlalchemy as sa
 
-from benches.clients import DEFAULTS
 from benches.rounds import Row, Settings
 from fencepost import Client, FencepostError
 from fencepost.likes import LikeOptions, Likes, SqlLikes
@@ -98,8 +97,7 @@ def run(_settings: Settings) -> Iterator[Row]:
             engine = sa.create_engine(f"sqlite:///{folder}/site.db")
             stack.callback(engine.dispose)
             clients = [
-                stack.enter_context(Client.from_url(server.url, defaults=DEFAULTS, timeout=30))
-                for _ in range(2)
+                stack.enter_context(Client.from_url(server.url, timeout=30)) for _ in range(2)
             ]
             tables = [Table(name, engine, clients) for name in BUDGETS]
             swept = sum(table.caches[0].preload() for table in tables)

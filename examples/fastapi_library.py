@@ -34,9 +34,7 @@ DATA = Path("library-data").absolute()
 DATA.mkdir(exist_ok=True)
 engine = create_async_engine(os.getenv("DATABASE_URL", f"sqlite+aiosqlite:///{DATA}/library.db"))
 client = (
-    AsyncClient.from_env(defaults="1.0")
-    if os.getenv("FENCEPOST_URL")
-    else AsyncClient.embedded(DATA / "server", defaults="1.0")
+    AsyncClient.from_env() if os.getenv("FENCEPOST_URL") else AsyncClient.embedded(DATA / "server")
 )
 cache = client.cache("library", ttl=3600)
 

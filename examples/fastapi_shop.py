@@ -34,7 +34,7 @@ DATA.mkdir(exist_ok=True)
 engine = create_async_engine(f"sqlite+aiosqlite:///{DATA / 'shop.sqlite3'}")
 sessions = async_sessionmaker(engine)
 
-client = AsyncClient.embedded(DATA / "server", defaults="1.0")  # In production, use from_url().
+client = AsyncClient.embedded(DATA / "server")  # In production, use from_url().
 cache = client.cache("products", ttl=300)
 queue = client.jobs("shop")
 instrument(client)

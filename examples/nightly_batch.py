@@ -75,7 +75,7 @@ def pay_interest(engine: Engine, term: Term, fencing: bool) -> str:
 def service(url: str, database: str, identity: str, fencing: bool) -> None:
     """Run one of the two competing services."""
     engine = create_engine(f"sqlite:///{database}")
-    with Client.from_url(url, namespace="example", defaults="1.0") as client:
+    with Client.from_url(url, namespace="example") as client:
         election = client.election("nightly", ttl=3, renew_deadline=2, retry=0.5, identity=identity)
 
         def batch(term: Term) -> None:

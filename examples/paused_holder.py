@@ -19,7 +19,7 @@ from fencepost.server import start
 
 def paused(url: str) -> None:
     """The process that will be paused."""
-    with Client.from_url(url, namespace="example", defaults="1.0") as client:
+    with Client.from_url(url, namespace="example") as client:
         try:
             with client.lock("document", ttl=1) as lease:
                 lease.check()
@@ -49,7 +49,7 @@ def main(url: str) -> None:
     assert child.stdout is not None
     print(child.stdout.readline(), end="")
     os.kill(child.pid, signal.SIGSTOP)
-    with Client.from_url(url, namespace="example", defaults="1.0") as client:
+    with Client.from_url(url, namespace="example") as client:
         with client.lock("document", wait=30) as lease:
             client.command("SET", "example:plain", "second")
             client.fenced_set("example:fenced", "second", lease)

@@ -77,9 +77,7 @@ def write(statement: str, *values: object) -> None:
 
 # The client connects on first use, so it can be created at import time.
 
-client = AsyncClient.embedded(
-    HOME / "server", defaults="1.0"
-)  # or .from_url("redis://…"), or .from_env()
+client = AsyncClient.embedded(HOME / "server")  # or .from_url("redis://…"), or .from_env()
 products = client.cache(
     "products",
     type=Product,

@@ -12,9 +12,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-DEFAULTS = "1.0"
-"""The version of fencepost's defaults in every benchmark."""
-
 
 @dataclass
 class Round:

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec import msgpack
 
-from benches.clients import DEFAULTS, RunRound, for_each, in_coroutines, in_threads
+from benches.clients import RunRound, for_each, in_coroutines, in_threads
 
 HOST = "127.0.0.1"
 TTL = 3600
@@ -103,10 +103,10 @@ async def fencepost(port: int, mode: str, **work: Any) -> AsyncIterator[RunRound
 
     url = f"{'redis+cluster' if mode == 'cluster' else 'redis'}://{HOST}:{port}"
     if mode == "threads":
-        with Client.from_url(url, defaults=DEFAULTS) as client:
+        with Client.from_url(url) as client:
             yield _sync_rounds(client.cache("shop", ttl=TTL), **work)
     else:
-        async with AsyncClient.from_url(url, defaults=DEFAULTS) as client:
+        async with AsyncClient.from_url(url) as client:
             yield await _async_rounds(client.cache("shop", ttl=TTL), **work)
 
 

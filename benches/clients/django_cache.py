@@ -9,16 +9,14 @@ from functools import partial
 from django.conf import settings
 from django.core.cache import caches
 
-from benches.clients import DEFAULTS, RunRound, in_coroutines, in_threads
+from benches.clients import RunRound, in_coroutines, in_threads
 
 ROWS = {f"user:{n}": {"id": n, "name": f"user {n}", "tags": ["a", "b"]} for n in range(1000)}
 
 
 async def _backend(path: str, url: str, method: str) -> AsyncIterator[RunRound]:
     config = {"BACKEND": path, "LOCATION": url, "KEY_PREFIX": path.partition(".")[0]}
-    settings.configure(
-        SECRET_KEY="benchmark", CACHES={"default": config}, FENCEPOST={"DEFAULTS": DEFAULTS}
-    )
+    settings.configure(SECRET_KEY="benchmark", CACHES={"default": config}, FENCEPOST={})
     cache, keys = caches["default"], itertools.cycle(ROWS)
     cache.set_many(ROWS, None)
     assert all(cache.get(key) == row for key, row in ROWS.items())

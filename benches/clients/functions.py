@@ -7,7 +7,7 @@ from functools import partial
 from time import perf_counter, sleep
 from typing import Any
 
-from benches.clients import DEFAULTS, Round, RunRound, Stopwatch
+from benches.clients import Round, RunRound, Stopwatch
 from benches.rounds import server_cpu
 
 TTL = 600
@@ -78,7 +78,7 @@ def _rounds(decorate: Callable[..., Any], url: str, workload: str) -> RunRound:
 async def fencepost(url: str, workload: str) -> AsyncIterator[RunRound]:
     from fencepost import Client
 
-    with Client.from_url(url, defaults=DEFAULTS) as client:
+    with Client.from_url(url) as client:
         yield await asyncio.to_thread(
             _rounds, client.cache("users", ttl=TTL).cached(), url, workload
         )

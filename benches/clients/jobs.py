@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from functools import partial
 from typing import Any
 
-from benches.clients import DEFAULTS, Round, RunRound, Stopwatch
+from benches.clients import Round, RunRound, Stopwatch
 from benches.rounds import server_cpu
 
 CONCURRENCY = 50
@@ -56,7 +56,7 @@ class Backlog:
 async def fencepost(url: str) -> AsyncIterator[RunRound]:
     from fencepost import AsyncClient
 
-    async with AsyncClient.from_url(url, defaults=DEFAULTS) as client:
+    async with AsyncClient.from_url(url) as client:
         backlog, queue = Backlog(url), client.jobs("bench")
 
         @queue.job()

@@ -9,7 +9,7 @@ from datetime import date, timedelta
 from decimal import Decimal
 from functools import partial
 
-from benches.clients import DEFAULTS, RunRound, in_threads
+from benches.clients import RunRound, in_threads
 
 TTL = 600
 ROWS = 17_500  # Their pickle has about 1 MB.
@@ -48,7 +48,7 @@ async def fencepost(url: str, value: str, codec: str, workload: str) -> AsyncIte
         "exact": Codec(object),  # Without a type, dates and decimals would come back as strings.
         "pickle": Codec(format="pickle", secret=secrets.token_hex()),
     }
-    with Client.from_url(url, defaults=DEFAULTS) as client:
+    with Client.from_url(url) as client:
         cache = client.cache("reports", ttl=TTL, codec=codecs[codec])
         read = partial(cache.get, "sales", lambda: None)
         yield await asyncio.to_thread(_rounds, read, partial(cache.set, "sales"), value, workload)

@@ -9,7 +9,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from benches.clients import DEFAULTS, Round, RunRound, Stopwatch, in_threads
+from benches.clients import Round, RunRound, Stopwatch, in_threads
 from benches.database import TABLES, post_likes, posts
 
 _metadata = sa.MetaData()
@@ -60,7 +60,7 @@ async def fencepost(**arguments: Any) -> AsyncIterator[RunRound]:
         likes.drain(300)
         return replace(watch.stop(result.calls), p99=result.p99)
 
-    with Client.from_url(work.url, timeout=30, defaults=DEFAULTS) as client:
+    with Client.from_url(work.url, timeout=30) as client:
         likes = client.likes("posts", store=store, durability=work.kind)
         likes.check()
         yield run if work.kind == "committed" else run_and_drain

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from benches.clients import DEFAULTS, Round, RunRound, Stopwatch
+from benches.clients import Round, RunRound, Stopwatch
 from benches.clients.likes import FEED, LIKE, UNLIKE
 from benches.database import ARCHIVED_POSTS, CURRENT_POSTS, TABLES, like_store
 
@@ -158,7 +158,7 @@ async def psycopg(**arguments: Any) -> AsyncIterator[RunRound]:
         if work.is_plain:
             yield work.in_a_thread(plain_feed, plain_change)
             return
-        with Client.from_url(work.url, timeout=30, defaults=DEFAULTS) as client:
+        with Client.from_url(work.url, timeout=30) as client:
             likes = client.likes(
                 "posts", store=like_store(work.database), options=LikeOptions(**work.options)
             )
@@ -191,7 +191,7 @@ async def asyncpg(**arguments: Any) -> AsyncIterator[RunRound]:
             yield await work.on_the_loop(plain_feed, plain_change)
         return
     engine = create_async_engine(work.database.replace("+psycopg", "+asyncpg"), connect_args=named)
-    async with AsyncClient.from_url(work.url, timeout=30, defaults=DEFAULTS) as client:
+    async with AsyncClient.from_url(work.url, timeout=30) as client:
         likes = client.likes(
             "posts", store=AsyncSqlLikes(engine, **TABLES), options=LikeOptions(**work.options)
         )
@@ -225,7 +225,7 @@ async def django(**arguments: Any) -> AsyncIterator[RunRound]:
                 **address,
             }
         },
-        FENCEPOST={"LOCATION": work.url, "DEFAULTS": DEFAULTS, "LIKES": {"posts": entry}},
+        FENCEPOST={"LOCATION": work.url, "LIKES": {"posts": entry}},
     )
     setup()
 

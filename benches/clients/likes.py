@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
-from benches.clients import DEFAULTS, Round, RunRound, Stopwatch, in_coroutines, in_threads
+from benches.clients import Round, RunRound, Stopwatch, in_coroutines, in_threads
 from benches.database import CURRENT_POSTS, OLD_POSTS, POSTS, like_count, like_store, liker
 
 _CHANGE = """
@@ -136,7 +136,7 @@ async def fencepost(**arguments: Any) -> AsyncIterator[RunRound]:
     async with AsyncExitStack() as stack:
         for _ in range(work.clients):
             kind = Client if work.threads else AsyncClient
-            client = kind.from_url(work.url, timeout=30, defaults=DEFAULTS)
+            client = kind.from_url(work.url, timeout=30)
             await enter(stack, client)
             caches.append(client.likes("posts", store=like_store(work.database), options=options))
             if asyncio.iscoroutine(checked := caches[-1].check()):

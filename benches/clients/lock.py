@@ -9,7 +9,7 @@ from typing import Any
 
 import redis.asyncio
 
-from benches.clients import DEFAULTS, RunRound, in_coroutines, in_threads
+from benches.clients import RunRound, in_coroutines, in_threads
 from fencepost import AsyncClient, Client
 from fencepost._core.aio import token
 from fencepost._core.keys import lock_keys
@@ -49,13 +49,13 @@ async def fencepost(
     url: str, mode: str, callers: int, scripts_only: bool = False
 ) -> AsyncIterator[RunRound]:
     if scripts_only:
-        with Client.from_url(url, defaults=DEFAULTS) as client:
+        with Client.from_url(url) as client:
             yield _script_rounds(client, callers)
     elif mode == "threads":
-        with Client.from_url(url, defaults=DEFAULTS) as client:
+        with Client.from_url(url) as client:
             yield _rounds(partial(client.lock, ttl=30), mode, callers)
     else:
-        async with AsyncClient.from_url(url, defaults=DEFAULTS) as client:
+        async with AsyncClient.from_url(url) as client:
             yield _rounds(partial(client.lock, ttl=30), mode, callers)
 
 

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
-from benches.clients import DEFAULTS, RunRound, in_coroutines
+from benches.clients import RunRound, in_coroutines
 
 
 class Product(BaseModel):
@@ -45,7 +45,7 @@ async def _rounds(cached: Callable[[int], Awaitable[object]], step: int) -> RunR
 async def fencepost(url: str, step: int) -> AsyncIterator[RunRound]:
     from fencepost import AsyncClient
 
-    async with AsyncClient.from_url(url, defaults=DEFAULTS) as client:
+    async with AsyncClient.from_url(url) as client:
         yield await _rounds(client.cache("pages", ttl=600).cached()(page), step)
 
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
 
-from benches.clients import DEFAULTS, Round, RunRound, in_threads
+from benches.clients import Round, RunRound, in_threads
 
 PRODUCTS = 10_000
 _IDS = itertools.cycle(range(1, PRODUCTS + 1))
@@ -38,7 +38,7 @@ def _sqlalchemy(
     if with_cache:
         from fencepost import Client
 
-        client = Client.from_url(url, defaults=DEFAULTS)
+        client = Client.from_url(url)
         assert client.cache("prices").get(1, lambda: 7) == 7
     if with_cache and with_likes:
         from fencepost.integrations.sqlalchemy import track_deletions
@@ -76,7 +76,7 @@ def _django(url: str, database: str, with_cache: bool) -> Callable[[], list[int]
     }
     integration = {
         "INSTALLED_APPS": ["fencepost.integrations.django"],
-        "FENCEPOST": {"LOCATION": url, "DEFAULTS": DEFAULTS},
+        "FENCEPOST": {"LOCATION": url},
         "CACHES": {"default": {"BACKEND": "fencepost.integrations.django.FencepostCache"}},
     }
     settings.configure(

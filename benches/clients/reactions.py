@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from benches.clients import DEFAULTS, Round, RunRound, in_threads
+from benches.clients import Round, RunRound, in_threads
 
 POSTS = range(1, 1001)
 KINDS = {"votes": [1, -1], "emoji": ["+1", "heart", "laugh", "hooray", "eyes", "rocket"]}
@@ -116,7 +116,7 @@ async def fencepost(**arguments: Any) -> AsyncIterator[RunRound]:
         batches = await run_batches(seconds)
         return replace(batches, calls=batches.calls * _DRAIN_EVERY, p99=None)
 
-    with Client.from_url(work.url, timeout=30, defaults=DEFAULTS) as client:
+    with Client.from_url(work.url, timeout=30) as client:
         cache = client.reactions(
             work.site, store=store, keep_warm=True, auto_flush=False, throttle_after=600
         )

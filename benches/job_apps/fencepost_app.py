@@ -1,10 +1,9 @@
 """fencepost with its defaults, which store results and acknowledge late."""
 
-from benches.clients import DEFAULTS
 from benches.job_apps import DELAY, url, work
 from fencepost import Client
 
-queue = Client.from_url(url(), defaults=DEFAULTS).jobs("default")
+queue = Client.from_url(url()).jobs("default")
 job = queue.job()(work)
 send = job.send
 LATER_BATCH = 1000

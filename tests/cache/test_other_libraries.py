@@ -30,7 +30,7 @@ with_and_without_view = pytest.mark.parametrize(
 
 @pytest.fixture
 async def aclient(server_url, namespace):
-    async with AsyncClient.from_url(server_url, namespace=namespace, defaults="1.0") as client:
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         yield client
 
 

@@ -153,7 +153,7 @@ def test_writer_observes_sqlalchemy_although_its_cache_is_older(server_url, name
 import sys
 from fencepost import Client
 from fencepost.cache import sessions
-cache = Client.from_url(sys.argv[1], namespace=sys.argv[2], defaults="1.0").cache("a", shards=1)
+cache = Client.from_url(sys.argv[1], namespace=sys.argv[2]).cache("a", shards=1)
 import sqlalchemy
 cache.behind(len)
 with sqlalchemy.create_engine("sqlite://").begin() as connection:
@@ -207,7 +207,7 @@ async def test_async_writer_minds_only_the_transaction_of_its_task(
     async def save_many(batch):
         saved.extend(values_in(batch))
 
-    async with AsyncClient.from_url(server_url, namespace=namespace, defaults="1.0") as client:
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         writer = client.cache("drafts", shards=1).behind(save_many, max_dirty=LIMIT)
         filler = client.cache("drafts", shards=1).behind(save_many)
         for key in range(30):

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import create_engine, event, inspect
 from sqlalchemy.exc import PendingRollbackError
+from support.defaults import NEWEST
 
 from compat.application import DECADE, KEYS, ORDER, USERS, Shop, campus, observable_names
 from compat.application_0_4 import Library
@@ -24,7 +25,6 @@ from fencepost.sql import guards, migrations
 from fencepost.sql.leases import SqlLeases
 from fencepost.testing import DueJobs
 from support import preloaded
-from support.defaults import NEWEST
 from support.releases import ALL_RELEASES
 from support.servers.databases import run_script, schema_differences
 

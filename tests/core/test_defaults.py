@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, get_args
 
 import pytest
+from fencepost._core.defaults import ALIASES, VERSIONS, Defaults, Feature
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost._core.defaults import ALIASES, VERSIONS, Defaults, Feature
 
 URL = "redis://127.0.0.1:1"  # No test here connects.
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
@@ -76,7 +76,7 @@ def test_second_name_selects_the_same_values() -> None:
         return [Defaults(version).of(feature) for feature in get_args(Feature)]
 
     assert values("1.0") == values("0.8") != values("0.5")
-    assert Client.from_url(URL, defaults="1.0").defaults.version == "1.0"
+    assert Client.from_url(URL).defaults.version == "1.0"
 
 
 def test_version_includes_earlier_versions_but_not_later_ones(monkeypatch) -> None:

@@ -137,11 +137,11 @@ def _count_waits(monkeypatch):
 class Site:
     """The clients and the database of one row. Each round uses new keys and items."""
 
-    def __init__(self, url, namespace, defaults, sqlite_url, monkeypatch):
+    def __init__(self, url, namespace, sqlite_url, monkeypatch):
         self.stack = contextlib.ExitStack()
         self.monkeypatch = monkeypatch
         self._url = url
-        self._options = {"namespace": namespace, "defaults": defaults}
+        self._options = {"namespace": namespace}
         self._sqlite_url = sqlite_url
         self.client = self.stack.enter_context(Client.from_url(url, **self._options))
         self.cache = self.client.cache("c", ttl=LONG, lease=LONG, load_timeout=LONG)
@@ -503,8 +503,8 @@ ROWS = [
 
 
 @pytest.fixture
-def site(server_url, namespace, defaults, sqlite_url, monkeypatch):
-    site = Site(server_url, namespace, defaults, sqlite_url, monkeypatch)
+def site(server_url, namespace, sqlite_url, monkeypatch):
+    site = Site(server_url, namespace, sqlite_url, monkeypatch)
     with site.stack:
         yield site
 

@@ -27,7 +27,7 @@ if not protected:
 SQLALCHEMY = """
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
-cache = fencepost.Client.from_url(url, namespace=namespace, defaults="1.0").cache("stock")
+cache = fencepost.Client.from_url(url, namespace=namespace).cache("stock")
 engine = sa.create_engine("sqlite:///shop.db")
 with engine.begin() as connection:
     connection.exec_driver_sql("CREATE TABLE stock AS SELECT 10 AS units")
@@ -48,7 +48,7 @@ from django.db import connection, transaction
 settings.configure(
     INSTALLED_APPS=["fencepost.integrations.django"],
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}},
-    FENCEPOST={"LOCATION": url, "DEFAULTS": "1.0", "OPTIONS": {"namespace": namespace}},
+    FENCEPOST={"LOCATION": url, "OPTIONS": {"namespace": namespace}},
 )
 django.setup()
 from fencepost.integrations.django import get_client

@@ -117,7 +117,7 @@ async def test_request_and_client_are_freed(kind, use, server_url, namespace, tm
     engine = open_database(tmp_path / "site.db")
 
     async def serve():
-        client = kind.from_url(server_url, namespace=namespace, defaults="0.8")
+        client = kind.from_url(server_url, namespace=namespace)
         async with using(client, client):
             request = Request()
             finished = weakref.ref(request)
@@ -133,7 +133,7 @@ async def test_request_and_client_are_freed(kind, use, server_url, namespace, tm
 
 def test_open_client_keeps_its_cache_and_what_it_owes():
     with ServerProcess(aof="always") as server:
-        client = Client.from_url(server.url, defaults="0.8")
+        client = Client.from_url(server.url)
         client.cache("prices").set(1, "old")
         server.stop()
         with contextlib.suppress(Unavailable):

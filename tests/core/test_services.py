@@ -156,7 +156,7 @@ def test_campaign_ends_with_its_client(server_url, namespace):
 @pytest.mark.usefixtures("auto_flush")
 def test_flusher_does_not_wait_for_itself(server_url, namespace, engine, monkeypatch):
     monkeypatch.setattr(background, "LAST_FLUSH_TIME", NEVER)
-    client = Client.from_url(server_url, namespace=namespace, defaults="0.8")
+    client = Client.from_url(server_url, namespace=namespace)
     liked = threading.Event()
     closed = threading.Event()
 
@@ -175,7 +175,7 @@ def test_flusher_does_not_wait_for_itself(server_url, namespace, engine, monkeyp
 
 @pytest.mark.usefixtures("auto_flush")
 async def test_exit_does_not_wait_for_a_flusher_on_its_own_loop(server_url, namespace, engine):
-    async with AsyncClient.from_url(server_url, namespace=namespace, defaults="0.8") as client:
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         likes = client.likes(
             "posts", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=1)
         )

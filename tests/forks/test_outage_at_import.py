@@ -6,7 +6,6 @@ from fencepost import Unavailable
 from fencepost._core import forks, uwsgi
 from fencepost.wire.health import Health
 from support.adapters.cache import CacheAdapter
-from support.defaults import NEWEST
 from support.servers.hosted import HostedServer
 from support.servers.valkey import ServerProcess
 from support.until import until
@@ -27,7 +26,7 @@ def hosted(monkeypatch):
 
 @pytest.fixture
 async def api(kind, hosted):
-    wire = {"defaults": NEWEST, "timeout": 30, "reconnect_timeout": 0.001}
+    wire = {"timeout": 30, "reconnect_timeout": 0.001}
     api = CacheAdapter(kind, hosted.url, "test", wire=wire, on_down="raise")
     yield api
     await api.close()

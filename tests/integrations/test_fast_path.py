@@ -33,7 +33,7 @@ def is_slow():
 url, namespace, database = sys.argv[1:]
 engine = sa.create_engine(database)
 Base.metadata.create_all(engine)
-with Client.from_url(url, namespace=namespace, defaults="1.0", timeout=60) as client:
+with Client.from_url(url, namespace=namespace, timeout=60) as client:
     cache = client.cache("posts")
     store = SqlLikes(engine, item=Post.id, likes=Like, count=None, liked_at=None)
     store.create_tables()

@@ -23,7 +23,7 @@ engine = sa.create_engine(database)
 with engine.begin() as connection:
     connection.exec_driver_sql("CREATE TABLE stock AS SELECT 10 AS units")
 READ, WRITE = sa.text("SELECT units FROM stock"), sa.text("UPDATE stock SET units = 0")
-with Client.from_url(url, namespace=namespace, defaults="1.0", timeout=60) as client:
+with Client.from_url(url, namespace=namespace, timeout=60) as client:
     with engine.connect() if kind == "connection" else orm.Session(engine) as session:
         session.execute(WRITE)
         units = session.scalar(READ)
@@ -72,7 +72,7 @@ url, namespace, database = sys.argv[1:]
 
 async def main():
     engine = create_async_engine(database)
-    async with AsyncClient.from_url(url, namespace=namespace, defaults="1.0", timeout=60) as client:
+    async with AsyncClient.from_url(url, namespace=namespace, timeout=60) as client:
         async with AsyncSession(engine) as session:
             async def load():
                 return await session.scalar(sa.text("SELECT 1"))
@@ -131,7 +131,7 @@ engine = sa.create_engine(database)
 with engine.begin() as connection:
     connection.exec_driver_sql("CREATE TABLE stock AS SELECT 10 AS units")
 READ, WRITE = sa.text("SELECT units FROM stock"), sa.text("UPDATE stock SET units = 0")
-with Client.from_url(url, namespace=namespace, defaults="1.0", timeout=60) as client:
+with Client.from_url(url, namespace=namespace, timeout=60) as client:
     with engine.connect() as connection:
         if mode == "no outer transaction":
             session = orm.Session(connection)

@@ -44,11 +44,11 @@ def site(database_url, monkeypatch):
 
 
 @pytest.fixture
-def start(site, server_url, namespace, defaults):
+def start(site, server_url, namespace):
     with contextlib.ExitStack() as clients:
 
         def connect():
-            client = Client.from_url(server_url, namespace=namespace, defaults=defaults, timeout=30)
+            client = Client.from_url(server_url, namespace=namespace, timeout=30)
             return clients.enter_context(client)
 
         yield partial(Process, site, connect)

@@ -340,11 +340,9 @@ def test_failure_of_tracking_only_warns(site, likes, session, warnings, monkeypa
 
 
 @pytest.mark.parametrize("api", ["sync", "async"])
-async def test_async_code(
-    site, likes, database_url, server_url, namespace, defaults, api, warnings
-):
+async def test_async_code(site, likes, database_url, server_url, namespace, api, warnings):
     engine = create_async_engine(async_url(database_url))
-    client = AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults, timeout=30)
+    client = AsyncClient.from_url(server_url, namespace=namespace, timeout=30)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(engine.dispose)
         await stack.enter_async_context(client)

@@ -3,10 +3,10 @@
 import dataclasses
 
 import pytest
+from support.defaults import NEWEST
 
 from fencepost.jobs import TaskOptions
 from fencepost.testing import AsyncDueJobs, DueJobs
-from support.defaults import NEWEST
 from support.option_pairs import BEHAVIOURS, VALUES, behave, covering_sets, expected_run
 
 every_pair = pytest.mark.parametrize("options", covering_sets(VALUES))

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, create_engine, event, insert, select, text
+from support.defaults import original_defaults
 
 from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, Likes, Page, SqlLikes
 from fencepost.likes.protocol.lists import hint
-from support.defaults import original_defaults
 from support.worlds.likes import NEVER, TABLES, activities, likes_table, open_database
 
 pytestmark = pytest.mark.usefixtures("no_background_loads")

@@ -2,11 +2,11 @@
 
 import pytest
 import sqlalchemy as sa
+from support.defaults import every_defaults
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import lists
-from support.defaults import every_defaults
 from support.worlds.likes import NEVER, TABLES, activities, open_database
 
 
@@ -21,7 +21,7 @@ def store(tmp_path):
 
 @pytest.fixture
 def make_likes(store, server_url, namespace, defaults):
-    with Client.from_url(server_url, namespace=namespace, defaults=defaults, timeout=30) as client:
+    with Client.from_url(server_url, namespace=namespace, timeout=30) as client:
         yield lambda **options: client.likes(
             "posts", store=store, options=LikeOptions(shards=1, flush_delay=NEVER, **options)
         )

@@ -7,6 +7,7 @@ import sqlite3
 import threading
 
 import pytest
+from support.defaults import original_defaults
 
 from fencepost import Client
 from fencepost.errors import ConfigMismatch, Refused
@@ -14,7 +15,6 @@ from fencepost.journal.protocol import Incident
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
 from fencepost.likes.scripts import SCRIPTS
-from support.defaults import original_defaults
 from support.servers.valkey import ServerProcess
 from support.worlds.likes import TABLES, Lab, add_item, rows_of
 

@@ -9,10 +9,10 @@ import sys
 
 import pytest
 import sqlalchemy as sa
+from support.defaults import NEWEST
 
 from fencepost.likes import SqlLikes
 from support import preloaded
-from support.defaults import NEWEST
 from support.programs import __file__ as programs
 from support.releases import PREVIOUS_RELEASE, RELEASE_0_7, release_env
 from support.until import until_sync
@@ -37,7 +37,7 @@ class Site:
         for item in ITEMS:
             add_item(self.engine, item)
 
-    def start(self, defaults=NEWEST, *flags, env=None, popen=preloaded.SQL.popen):
+    def start(self, *flags, env=None, popen=preloaded.SQL.popen):
         command = [sys.executable, PROGRAM, self.url, *self._arguments, defaults, *flags]
         pipe = subprocess.PIPE
         worker = popen(command, stdin=pipe, stdout=pipe, bufsize=0, env=env)

@@ -33,7 +33,7 @@ def session(engine):
 @pytest.fixture
 def client(server_url, namespace, engine):
     """It depends on the engine, so that it closes first."""
-    with Client.from_url(server_url, namespace=namespace, defaults="1.0", timeout=30) as client:
+    with Client.from_url(server_url, namespace=namespace, timeout=30) as client:
         yield client
 
 

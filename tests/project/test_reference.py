@@ -10,15 +10,15 @@ from typing import get_args
 
 import griffe
 import pytest
+from fencepost._core.defaults import Defaults, Feature, first_name
+from support.defaults import NEWEST
 
 from fencepost import Client
-from fencepost._core.defaults import Defaults, Feature, first_name
 from fencepost.cache import BehindOptions, CacheOptions
 from fencepost.election import ElectionOptions
 from fencepost.jobs import TaskOptions
 from fencepost.likes import LikeOptions
 from fencepost.lock import LeaseOptions, LockOptions, SemaphoreOptions
-from support.defaults import NEWEST
 
 ROOT = Path(__file__).parents[2]
 tool = SimpleNamespace(**runpy.run_path(str(ROOT / "tools" / "griffe_options.py")))

@@ -6,13 +6,13 @@ import sys
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from support.defaults import every_defaults
 
 from fencepost import AsyncClient, ConfigMismatch, Refused
 from fencepost.cache import Unsaveable
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.resharding import journals, protocol, reshard, reshard_async
 from fencepost.sql.gate import AsyncSqlGate
-from support.defaults import every_defaults
 from support.explore import mutate_script
 from support.releases import release_env
 

@@ -7,8 +7,9 @@ With the mode ``automatic``, it saves likes as a site with the recommended defau
 import dataclasses
 import sys
 
-from fencepost import AsyncClient
 from fencepost._core.defaults import VERSIONS
+
+from fencepost import AsyncClient
 from fencepost.cli import main
 from robustness.flusher import break_ack
 

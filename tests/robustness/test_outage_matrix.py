@@ -20,7 +20,6 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from fencepost import AsyncClient, Client, FencepostError
 from fencepost.likes import SqlLikes
-from support.defaults import NEWEST
 from support.require import require
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess
@@ -206,7 +205,7 @@ def outage(fault: str, seconds: float, **options: Any) -> Iterator[list[Site]]:
 @pytest.mark.parametrize("seconds", [3, 120])
 @pytest.mark.parametrize("fault", ["redis_stopped", "redis_frozen", "database_stopped"])
 def test_site_rides_out_the_outage(fault: str, seconds: float) -> None:
-    with outage(fault, seconds, defaults=NEWEST) as sites:
+    with outage(fault, seconds) as sites:
         for site in sites:
             check_recovery(site)
             assert site.errors == [] or fault == "database_stopped"

@@ -42,7 +42,7 @@ with engine.begin() as connection:
 if IS_ASYNC:
     engine = create_async_engine("sqlite+aiosqlite:///blog.db")
     Client, SqlLikes = AsyncClient, AsyncSqlLikes
-client = Client.from_url("unix:///nonexistent", defaults="1.0", timeout=60)
+client = Client.from_url("unix:///nonexistent", timeout=60)
 store = SqlLikes(engine, item=Post.id, count=None, likes=Like, liked_at=None, on_flush=notify)
 likes = client.likes("posts", store=store)
 relay = (outbox.AsyncRelay if IS_ASYNC else outbox.Relay)(client, engine)

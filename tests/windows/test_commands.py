@@ -10,7 +10,7 @@ import asyncio, os, time
 from fencepost import Client
 
 asyncio.set_event_loop_policy(getattr(asyncio, f"Windows{os.environ['LOOP']}EventLoopPolicy")())
-queue = Client.from_env(defaults="1.0", use_env_namespace=True).jobs("mail")
+queue = Client.from_env(use_env_namespace=True).jobs("mail")
 
 @queue.job()
 def wait():

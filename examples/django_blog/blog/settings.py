@@ -58,7 +58,6 @@ if django.VERSION < (6, 0):
 
 FENCEPOST = {
     "LOCATION": os.environ.get("FENCEPOST_URL", DATA / "server"),  # A Path starts a local server.
-    "DEFAULTS": "1.0",
     "OUTBOX": "default",
     "LIKES": {"posts": {"MODEL": "blog.Like", "ITEM": "post", "USER": "visitor"}},
 }

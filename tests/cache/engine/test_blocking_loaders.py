@@ -11,8 +11,8 @@ from support.until import until_sync
 LEASE = 3
 
 
-async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace, defaults):
-    async with AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults) as client:
+async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace):
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         cache = client.cache("reports", lease=LEASE, beta=0)
 
         async def load():
@@ -29,7 +29,7 @@ async def test_loader_that_blocks_its_loop_is_cached(server_url, namespace, defa
 
 
 async def test_lease_survives_loaders_that_block_the_loop_during_its_claim(
-    server_url, namespace, defaults, monkeypatch
+    server_url, namespace, monkeypatch
 ):
     claim = refresh.run_all
     blocks = [LEASE / 2, LEASE]  # After the first, the lease is released and claimed again.
@@ -40,14 +40,14 @@ async def test_lease_survives_loaders_that_block_the_loop_during_its_claim(
         return replies
 
     monkeypatch.setattr(refresh, "run_all", claim_behind_another_loader)
-    async with AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults) as client:
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         cache = client.cache("reports", lease=LEASE)
         assert (await cache.entry("k", lambda: 42)).published
         assert cache.stats()["loads"] == 1
 
 
 async def test_renewal_leaves_a_connection_whose_loop_blocks_after_the_check(
-    server_url, namespace, defaults, monkeypatch
+    server_url, namespace, monkeypatch
 ):
     answers = iter([True])
     monkeypatch.setattr(BridgedConnection, "responds", lambda *_: next(answers, False))
@@ -56,7 +56,7 @@ async def test_renewal_leaves_a_connection_whose_loop_blocks_after_the_check(
         time.sleep(2 * LEASE + 0.2)  # The block must outlast the lease.
         return 42
 
-    options = {"namespace": namespace, "defaults": defaults, "timeout": 60}
+    options = {"namespace": namespace, "timeout": 60}
     async with AsyncClient.from_url(server_url, **options) as client:
         assert (await client.cache("reports", lease=2 * LEASE).entry("k", load)).published
 

@@ -45,9 +45,9 @@ def cluster():
 
 
 @pytest.fixture
-async def api(kind, cluster, namespace, defaults):
+async def api(kind, cluster, namespace):
     """A cache whose tag epoch is on the first node, with a tagged entry on the second."""
-    api = CacheAdapter(kind, cluster.url, namespace, wire={"defaults": defaults, "timeout": 600})
+    api = CacheAdapter(kind, cluster.url, namespace, wire={"timeout": 600})
     caches = (api.client.cache(name, ttl=3600) for name in NAMES)
     api.cache = next(cache for cache in caches if fails(cache._context.tag_key(TAG_EPOCH)))
     ctx = api.cache._context

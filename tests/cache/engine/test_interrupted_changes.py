@@ -27,8 +27,8 @@ def hosted():
         yield hosted
 
 
-async def test_cancelled_change_is_owed(hosted, defaults):
-    async with AsyncClient.from_url(hosted.url, defaults=defaults, timeout=600) as client:
+async def test_cancelled_change_is_owed(hosted):
+    async with AsyncClient.from_url(hosted.url, timeout=600) as client:
         client.health.grace = 600
         cache = client.cache("c", ttl=3600)
         for method, change in CHANGES.items():
@@ -45,7 +45,7 @@ async def test_cancelled_change_is_owed(hosted, defaults):
             assert entry is None, method
 
 
-def test_change_that_a_time_limit_interrupts_is_owed(hosted, defaults, monkeypatch):
+def test_change_that_a_time_limit_interrupts_is_owed(hosted, monkeypatch):
     sleep = SyncServer._sleep
 
     async def interrupted(server, seconds):
@@ -54,7 +54,7 @@ def test_change_that_a_time_limit_interrupts_is_owed(hosted, defaults, monkeypat
         await sleep(server, seconds)
 
     monkeypatch.setattr(SyncServer, "_sleep", interrupted)
-    with Client.from_url(hosted.url, defaults=defaults, timeout=600) as client:
+    with Client.from_url(hosted.url, timeout=600) as client:
         client.health.grace = 600
         cache = client.cache("c", ttl=3600)
         for method, change in CHANGES.items():

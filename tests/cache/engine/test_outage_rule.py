@@ -5,6 +5,7 @@ import itertools
 import math
 
 import pytest
+from support.defaults import NEWEST
 
 from fencepost import FencepostError, ServerError, Unavailable
 from fencepost._core.keys import cache_shards
@@ -12,7 +13,6 @@ from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.wire import owed
 from fencepost.wire.cluster.slots import slot_of
 from support.adapters.cache import CacheAdapter
-from support.defaults import NEWEST
 from support.servers.cluster import ClusterProcess
 from support.servers.hosted import QUOTA, HostedServer
 from support.servers.valkey import ServerProcess
@@ -41,8 +41,8 @@ def hosted(kind):
 
 
 @contextlib.asynccontextmanager
-async def connect(kind, url, defaults=NEWEST, **options):
-    wire = {"defaults": defaults, "timeout": 30, "reconnect_timeout": 0.001}
+async def connect(kind, url, **options):
+    wire = {"timeout": 30, "reconnect_timeout": 0.001}
     api = CacheAdapter(kind, url, "test", wire=wire, ttl=3600, intent=3600, **options)
     try:
         yield api

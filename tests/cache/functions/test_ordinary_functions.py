@@ -8,13 +8,13 @@ from decimal import Decimal
 
 import pydantic
 import pytest
+from support.defaults import original_defaults
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost._core.serialization.codec import Undecodable
 from fencepost._core.serialization.orm_rows import build_result_row
 from fencepost._core.serialization.values import minimum_size
 from fencepost.cache import Codec, SourceView
-from support.defaults import original_defaults
 
 SECRET = "a secret of sixteen characters"
 

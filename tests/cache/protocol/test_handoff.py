@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from support.defaults import every_defaults
 
 from fencepost._core.aio import clock
 from fencepost._core.port import run_sync
@@ -10,7 +11,6 @@ from fencepost.cache import Loaded, SourceView
 from fencepost.cache.protocol.handoff import Handoff
 from fencepost.cache.protocol.view_check import Arrival, ViewCheck
 from support.adapters.cache import Loader, both_apis, only_async
-from support.defaults import every_defaults
 from support.until import until
 
 PATIENT = {"wait": 600, "lease": 600, "wire": {"timeout": 30}}

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from support.defaults import original_defaults
 
 from fencepost import AsyncClient
 from fencepost.cache import Missing, this_load
@@ -24,7 +25,6 @@ from support.adapters.cache import (
     only_async,
     only_threads,
 )
-from support.defaults import original_defaults
 from support.forks import in_child
 from support.until import TIMEOUT, until, until_sync
 

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 
 import pytest
+from support.defaults import original_defaults
 
 from fencepost.cache import (
     Loaded,
@@ -19,7 +20,6 @@ from support.adapters.cache import (
     put,
     single_and_bulk,
 )
-from support.defaults import original_defaults
 
 
 @both_apis

@@ -60,9 +60,9 @@ def test_sync_leader_reconnects(client, monkeypatch, style):
 
 
 @pytest.mark.parametrize("style", ["run", "lead"])
-def test_async_leader_reconnects(server_url, namespace, defaults, style):
+def test_async_leader_reconnects(server_url, namespace, style):
     async def main():
-        client = AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults)
+        client = AsyncClient.from_url(server_url, namespace=namespace)
         async with client:
             election = client.election("feed", drain=60, **OPTIONS)
             work = Work(election)

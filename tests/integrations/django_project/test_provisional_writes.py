@@ -272,7 +272,7 @@ def test_transaction_adds_one_round_trip_for_all_its_writes(monkeypatch):
 
 @on_sqlite
 def test_removal_is_owed_if_the_server_fails_before_the_rollback():
-    with ServerProcess("valkey") as server, Client.from_url(server.url, defaults="1.0") as client:
+    with ServerProcess("valkey") as server, Client.from_url(server.url) as client:
         cache = client.cache("notes")
         with failing_request():
             cache.write_through(1, "undone", write)

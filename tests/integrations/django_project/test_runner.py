@@ -23,7 +23,7 @@ CACHES = {
     "other": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": URL},
 }
 LIKES = {"posts": {"MODEL": "forum.Post_fans", "ITEM": "post", "USER": "member"}}
-FENCEPOST = {"LOCATION": URL, "DEFAULTS": "0.8", "LIKES": LIKES}
+FENCEPOST = {"LOCATION": URL, "LIKES": LIKES}
 TEST_RUNNER = "fencepost.testing.django.runner.FencepostRunner"
 """
 STARTUP = """

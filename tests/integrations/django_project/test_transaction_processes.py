@@ -14,7 +14,7 @@ from fencepost import Client
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[3], "OPTIONS": {"timeout": 60}}
 settings.configure(DATABASES={"default": database})
 django.setup()
-client = Client.from_url(sys.argv[1], namespace=sys.argv[2], defaults="1.0")
+client = Client.from_url(sys.argv[1], namespace=sys.argv[2])
 cache = client.cache("notes")
 
 def run(statement, *values):

@@ -176,7 +176,7 @@ cases = [
     (Post, Post(tags=NAMES)),
     (Post, Post(tags=NAMES, title="x")),
 ]
-queue = Client.from_url({server_url!r}, defaults="0.8").jobs("q")
+queue = Client.from_url({server_url!r}).jobs("q")
 for number, (annotation, value) in enumerate(cases):
     def handler(value: annotation): ...
     task = queue.job(name=f"task{{number}}", key=lambda value: "k")(handler)
@@ -307,7 +307,7 @@ def test_job_of_the_last_release_keeps_a_deadline_that_a_duplicate_removed(clien
     program = f"""
 from fencepost import Client
 from fencepost.jobs import Backoff
-with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="0.8") as client:
+with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     queue = client.jobs("q")
     task = queue.job(name="credit", key=lambda order: "credit", backoff=Backoff(1000))(lambda order: 1 / 0)
     print(task.expires(9000).send(42).id)

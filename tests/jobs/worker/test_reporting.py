@@ -4,10 +4,10 @@ from typing import Literal
 
 import pydantic
 import pytest
+from support.defaults import every_defaults
 
 from fencepost.jobs import Backoff, Retry, Snooze, this_job
 from fencepost.jobs.worker.reporting import REPEATS_PER_MINUTE
-from support.defaults import every_defaults
 
 AT_ONCE = Backoff(0)
 

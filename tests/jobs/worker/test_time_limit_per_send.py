@@ -10,12 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 import sqlalchemy as sa
+from support.defaults import NEWEST
 
 from fencepost import Refused
 from fencepost.jobs import Backoff, outbox
 from fencepost.jobs.encoding.record import unpack
 from support import preloaded
-from support.defaults import NEWEST
 from support.releases import ALL_RELEASES, release_env
 
 APP = """
@@ -23,7 +23,7 @@ import asyncio, threading, time
 from fencepost import Client
 from fencepost.jobs import Backoff, this_job
 
-client = Client.from_url({url!r}, namespace={namespace!r}, defaults="1.0")
+client = Client.from_url({url!r}, namespace={namespace!r})
 queue = client.jobs("queue")
 unlimited = client.jobs("unlimited")
 

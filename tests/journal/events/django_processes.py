@@ -12,7 +12,6 @@ from fencepost.integrations.django.likes import cache_of
 from integrations.django_project import conftest as project
 from journal.events.drivers import EVERY_DATABASE
 from journal.events.processes import CLIENT_OPTIONS, LIKE_OPTIONS, Likes, Reactions
-from support.defaults import NEWEST
 
 APPS = ["fencepost.integrations.django", "journal.events.blog"]
 SQLITE = {"transaction_mode": "IMMEDIATE", "timeout": 60}
@@ -33,7 +32,6 @@ class DjangoLikes(Likes):
         posts = {"ITEM": "post", "COUNT": "total", "OPTIONS": LIKE_OPTIONS | options}
         config = {
             "LOCATION": self.site.server.url,
-            "DEFAULTS": NEWEST,
             "OPTIONS": {"namespace": self.site.namespace, **CLIENT_OPTIONS},
             "LIKES": {"posts": posts | self.model()},
         }

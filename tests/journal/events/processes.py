@@ -14,7 +14,6 @@ from fencepost import AsyncClient, Client
 from fencepost.likes import AsyncSqlLikes, SqlLikes
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
 from journal.events.drivers import DRIVERS, create_engine
-from support.defaults import NEWEST
 
 POSTS = (1, 2, 3)
 BANNED = 13
@@ -61,7 +60,7 @@ class Process(contextlib.ExitStack):
         self.engine = create_engine(driver, url, connect_args)
         self.callback(self.call, self.engine.dispose)
         self.client = (AsyncClient if self.portal else Client).from_url(
-            self.site.server.url, namespace=self.site.namespace, defaults=NEWEST, **CLIENT_OPTIONS
+            self.site.server.url, namespace=self.site.namespace, **CLIENT_OPTIONS
         )
         self.callback(self.call, self.client.aclose if self.portal else self.client.close)
         self.open_journal(options)

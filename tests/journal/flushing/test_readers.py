@@ -14,7 +14,6 @@ from fencepost.likes.engine import fallback
 from fencepost.likes.protocol import remote_replay
 from fencepost.likes.store import Committed
 from journal.flushing.test_standby import like_and_wait, process, stack  # noqa: F401 - fixtures
-from support.defaults import NEWEST
 from support.flushers import stop_automatic_flushers
 from support.until import TIMEOUT, until_sync
 from support.worlds.likes import NEVER, TABLES, add_item, rows_of
@@ -179,7 +178,7 @@ def test_miss_of_a_reader_includes_pending_likes_without_saving_them(
     site = process(auto_flush=False, flush_delay=NEVER)
     site.like(1, "ann")
     site.invalidate(1)
-    likes = process(defaults=defaults, flush_delay=NEVER)
+    likes = process(flush_delay=NEVER)
     if writes:
         likes.like(2, "bob")
     assert likes.status(1, "ann") == LikeStatus(True, 1)
@@ -317,7 +316,7 @@ def test_reader_with_a_loop_per_request_rescues_only_abandoned_likes(
         client.command("HSET", key, "token", "old", "rank", 0, "state", "behind")
     elif case == "not due":
         client.command("ZADD", site._engine.shards.of("1").keys.due, 10**15, "1")
-    web = AsyncClient.from_url(server_url, namespace=namespace, timeout=30, defaults=NEWEST)
+    web = AsyncClient.from_url(server_url, namespace=namespace, timeout=30)
     likes = web.likes("posts", store=SqlLikes(engine, **TABLES), options=LikeOptions(shards=2))
     asyncio.run(likes.status(1))
     asyncio.run(web.aclose())

@@ -11,7 +11,6 @@ import sqlalchemy as sa
 from fencepost import AsyncClient, Client, Unavailable
 from fencepost.journal.flushing import backpressure, flusher, standby
 from fencepost.likes import LikeOptions, SqlLikes
-from support.defaults import NEWEST
 from support.flushers import automatic_flushers_of
 from support.servers.valkey import ServerProcess
 from support.until import TIMEOUT, until, until_sync
@@ -28,8 +27,8 @@ def stack(engine):
 def process(stack, server_url, namespace, engine):
     """Open the like cache with a new client."""
 
-    def process(store=None, url=server_url, defaults=NEWEST, **options):
-        client = Client.from_url(url, namespace=namespace, timeout=30, defaults=defaults)
+    def process(store=None, url=server_url, **options):
+        client = Client.from_url(url, namespace=namespace, timeout=30)
         options = LikeOptions(**{"shards": 2, "flush_delay": 0.01} | options)
         store = store or SqlLikes(engine, **TABLES)
         return stack.enter_context(client).likes("posts", store=store, options=options)
@@ -190,7 +189,7 @@ def test_missing_flusher_gets_advice_that_applies(
 @pytest.mark.usefixtures("auto_flush")
 class TestAutomaticFlusher:
     async def test_like_is_saved(self, open_likes, engine):
-        likes = open_likes(client={"defaults": NEWEST}, flush_delay=0)
+        likes = open_likes(client={}, flush_delay=0)
         await likes.like(1, "ann")
         await until(lambda: rows_of(engine, 1) == {"ann"})
 
@@ -211,7 +210,7 @@ class TestAutomaticFlusher:
         assert rows_of(engine, 1) == saved
 
     def test_each_event_loop_saves_before_it_ends(self, server_url, namespace, engine):
-        client = AsyncClient.from_url(server_url, namespace=namespace, defaults=NEWEST, timeout=30)
+        client = AsyncClient.from_url(server_url, namespace=namespace, timeout=30)
         options = LikeOptions(shards=2, flush_delay=NEVER)
         likes = client.likes("posts", store=SqlLikes(engine, **TABLES), options=options)
         for user in ("ann", "bob"):

@@ -18,7 +18,6 @@ from journal.pairing.test_two_servers import (  # noqa: F401 - fixture
     on_sqlite,
     rows,
 )
-from support.defaults import NEWEST
 from support.pauses import skip_ahead
 from support.until import TIMEOUT, until
 from support.worlds.likes import NEVER
@@ -64,7 +63,7 @@ def outage(engine, monkeypatch):
 @pytest.fixture(params=["sync", "async"])
 async def site(request, server_url, namespace, engine, outage):
     """Return a client, and a function that runs one of its methods."""
-    options = {"namespace": namespace, "defaults": NEWEST, "timeout": 2 * TIMEOUT}
+    options = {"namespace": namespace, "timeout": 2 * TIMEOUT}
     if request.param == "sync":
         with Client.from_url(server_url, **options) as client:
             yield client, asyncio.to_thread
@@ -164,9 +163,7 @@ def test_check_that_waits_for_its_turn_prevents_another_pause():
 @pytest.fixture
 def per_request(server_url, namespace, engine, outage):
     """Return an async like cache for callers that have an event loop each."""
-    client = AsyncClient.from_url(
-        server_url, namespace=namespace, defaults=NEWEST, timeout=2 * TIMEOUT
-    )
+    client = AsyncClient.from_url(server_url, namespace=namespace, timeout=2 * TIMEOUT)
     likes = likes_in(client, engine)
     asyncio.run(likes.preload([1]))
     asyncio.run(likes.status(1))

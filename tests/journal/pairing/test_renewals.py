@@ -36,7 +36,7 @@ def connect(server_url, namespace, defaults, engine, monkeypatch):
     monkeypatch.setattr(pauses, "COVERED", NEVER)
     with contextlib.ExitStack() as stack:
         yield lambda: stack.enter_context(
-            Client.from_url(server_url, namespace=namespace, defaults=defaults, timeout=30)
+            Client.from_url(server_url, namespace=namespace, timeout=30)
         )
 
 

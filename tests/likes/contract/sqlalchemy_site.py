@@ -11,7 +11,6 @@ from fencepost.likes import AsyncSqlLikes, SqlLikes
 from likes.contract.database import connect_args
 from likes.contract.sites import Site
 from likes.contract.tables import POST, ReactionTable
-from support.defaults import NEWEST
 from support.servers.databases import async_url
 
 KIND = sa.String(20).with_variant(mysql.VARCHAR(20, charset="utf8mb4"), "mysql", "mariadb")
@@ -181,7 +180,7 @@ class SqlAlchemySite(Site):
         return cache
 
     def connect(self, url, **client_options):
-        options = {"namespace": self._namespace, "defaults": NEWEST, **client_options}
+        options = {"namespace": self._namespace, **client_options}
         if self.portal:
             client = AsyncClient.from_url(url, **options)
             self.callback(self.portal.call, client.aclose)

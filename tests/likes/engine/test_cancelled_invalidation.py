@@ -35,9 +35,9 @@ def store(sqlite_url):
 
 
 @pytest.mark.parametrize("is_owed", [True, False], ids=["owed", "negative control"])
-async def test_direct_write_shows_after_a_cancelled_invalidation(store, defaults, is_owed):
+async def test_direct_write_shows_after_a_cancelled_invalidation(store, is_owed):
     with ServerProcess() as server, HostedServer(server) as hosted:
-        async with AsyncClient.from_url(hosted.url, defaults=defaults, timeout=600) as client:
+        async with AsyncClient.from_url(hosted.url, timeout=600) as client:
             client.health.grace = 600
             if not is_owed:
                 client.health.if_interrupted = nullcontext

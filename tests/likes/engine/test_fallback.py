@@ -8,6 +8,7 @@ from urllib.parse import urlparse
 import pytest
 import redis
 import sqlalchemy as sa
+from support.defaults import original_defaults
 
 from fencepost import (
     ClientClosed,
@@ -23,7 +24,6 @@ from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
 from fencepost.likes.protocol import layout
 from fencepost.wire import health
-from support.defaults import original_defaults
 from support.servers.valkey import ServerProcess
 from support.until import until
 from support.worlds.likes import TABLES, add_item, rows_of

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
+from fencepost.likes.protocol.upgrade import switch_format
+
 from fencepost.errors import Overloaded
 from fencepost.journal.protocol import open_now
 from fencepost.likes.protocol.shard import Shards
-from fencepost.likes.protocol.upgrade import switch_format
 from fencepost.testing import Scenario, SimPort, View, expiry, failover, flush_all
 from fencepost.testing.models.loads import read_through
 from likes.explored import cached

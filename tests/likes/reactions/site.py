@@ -33,7 +33,7 @@ class Site(contextlib.ExitStack):
     ):
         super().__init__()
         self.server_url = server_url
-        self.settings = {"namespace": namespace, "defaults": "0.8", "timeout": 30}
+        self.settings = {"namespace": namespace, "timeout": 30}
         self.engine = sa.create_engine(
             url, connect_args={"timeout": 60} if url.startswith("sqlite") else {}
         )

@@ -101,7 +101,7 @@ def test_pending_kind_that_the_column_cannot_store_fails_no_list(make_site, mari
         ("0.8", {"list_pending": False}, []),
     ],
 )
-def test_reacted_by_finds_pending_reactions_without_a_hint(make_site, defaults, options, listed):
+def test_reacted_by_finds_pending_reactions_without_a_hint(make_site, options, listed):
     site = make_site()
     site.settings["defaults"] = defaults
     cache = site.open(**options)

@@ -16,7 +16,6 @@ from fencepost.hotkeys import HotKeysOptions
 from fencepost.jobs import outbox
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
-from support.defaults import NEWEST
 from support.worlds import reactions
 
 from . import schema
@@ -56,10 +55,8 @@ class Site:
         trial = self.trial
         self.engine = self.create_engine(trial.database.url)
         self.stack.push_async_callback(self.call, self.engine.dispose)
-        self.client = client = await self.enter(self.Client.from_url(trial.url, defaults=NEWEST))
-        quorum = self.Quorum.from_urls(
-            trial.quorum_urls, defaults=NEWEST, max_ttl=MAX_TTL, timeout=1
-        )
+        self.client = client = await self.enter(self.Client.from_url(trial.url))
+        quorum = self.Quorum.from_urls(trial.quorum_urls, max_ttl=MAX_TTL, timeout=1)
         self.quorum = await self.enter(quorum)
         store = self.Store(self.engine, **schema.LIKE_TABLES)
         self.likes = client.likes(

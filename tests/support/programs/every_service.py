@@ -40,7 +40,7 @@ LONG = 600
 background.LAST_FLUSH_TIME = presence._RELEASE_TIMEOUT = destination._FIRST_WAIT = 60
 engine = sa.create_engine(database)
 kind = AsyncClient if ending in ("aclose", "finished_loop") else Client
-client = kind.from_url(url, namespace=namespace, defaults="0.8")
+client = kind.from_url(url, namespace=namespace)
 options = LikeOptions(shards=1, flush_delay=LONG)
 likes = client.likes("posts", store=SqlLikes(engine, **TABLES), options=options)
 cache = client.cache("rows", near=NearOptions())

@@ -44,7 +44,7 @@ class Site:
         from fencepost import Client
         from fencepost.local import LocalCache
 
-        self.client = Client.from_url(url, namespace=namespace, defaults="1.0", timeout=60)
+        self.client = Client.from_url(url, namespace=namespace, timeout=60)
         self.cache = self.client.cache("offers", ttl=600)
         self.queue = self.client.jobs("mail")
         self.loads = []

@@ -12,7 +12,6 @@ import sys
 import sqlalchemy as sa
 
 from fencepost import Client, FencepostError
-from fencepost._core.defaults import VERSIONS
 from fencepost.likes import SqlLikes
 
 role, url, database = sys.argv[1:]
@@ -21,7 +20,7 @@ engine = sa.create_engine(database, pool_pre_ping=True)
 metadata = sa.MetaData()
 posts = sa.Table("posts", metadata, autoload_with=engine)
 post_likes = sa.Table("post_likes", metadata, autoload_with=engine)
-client = Client.from_url(url, defaults=list(VERSIONS)[-1])
+client = Client.from_url(url)
 cache = client.cache("posts", ttl=3600)
 store = SqlLikes(engine, item=posts.c.id, count=posts.c.like_count, likes=post_likes)
 likes = client.likes("posts", store=store)

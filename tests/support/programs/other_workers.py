@@ -21,7 +21,7 @@ SQLITE = {"transaction_mode": "IMMEDIATE", "timeout": 60}
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "OPTIONS": SQLITE}}
 MIGRATION_MODULES = {"django_dramatiq": None}
 LIKES = {"posts": {"MODEL": "blog.Like", "ITEM": "post"}}
-FENCEPOST = {"LOCATION": URL, "DEFAULTS": "1.0", "LIKES": LIKES}
+FENCEPOST = {"LOCATION": URL, "LIKES": LIKES}
 HUEY = {"name": "blog", "url": URL, "immediate": False}
 DRAMATIQ_BROKER = {"BROKER": "dramatiq.brokers.redis.RedisBroker", "OPTIONS": {"url": URL}, "MIDDLEWARE": []}
 """,

@@ -18,7 +18,7 @@ from fencepost.cache import NearOptions
 from fencepost.likes import SqlLikes
 
 url, namespace, database = json.loads(os.environ["SITE"])
-settings = {"namespace": namespace, "defaults": "0.8", "timeout": 30}
+settings = {"namespace": namespace, "timeout": 30}
 engine = sa.create_engine(database, pool_pre_ping=True)
 metadata = sa.MetaData()
 metadata.reflect(engine, only=["activities", "activities_likes"])

@@ -13,9 +13,7 @@ from fencepost.jobs.worker import attempts
 attempts.MIN_HANG_TIME = 3600 if Path("go").exists() else 0  # A slow retry must not count as hung.
 if Path("control").exists():
     child.cancel_queries = lambda: None
-client = Client.from_url(
-    os.environ["FENCEPOST_URL"], namespace=os.environ["NAMESPACE"], defaults="0.8"
-)
+client = Client.from_url(os.environ["FENCEPOST_URL"], namespace=os.environ["NAMESPACE"])
 queue, second, third = queues = [client.jobs(name) for name in ("q", "second", "third")]
 started = set()
 hanging = []

@@ -22,7 +22,7 @@ items = metadata.tables["activities"].c
 store = SqlLikes(
     engine, item=items.id, count=items.like_count, likes=metadata.tables["activities_likes"]
 )
-client = Client.from_url(url, namespace=namespace, defaults=defaults, timeout=30)
+client = Client.from_url(url, namespace=namespace, timeout=30)
 options = LikeOptions(keep_warm=True) if "keep_warm" in flags else LikeOptions()
 likes = client.likes("posts", store=store, options=options)
 

@@ -69,7 +69,7 @@ class SqlSite:
         create_engine = create_async_engine if self.is_async else sa.create_engine
         self.engine = create_engine(database_url, pool_pre_ping=pre_ping)
         self.client = (AsyncClient if self.is_async else Client).from_url(
-            server_url, namespace=self.name, defaults="0.8", **client_options
+            server_url, namespace=self.name, **client_options
         )
         self._blocks = contextlib.AsyncExitStack()
 

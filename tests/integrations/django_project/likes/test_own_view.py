@@ -135,7 +135,7 @@ def test_control_without_an_explicit_count_subtracts_a_deleted_user_twice(site):
 
 @on_sqlite
 def test_clicks_work_in_an_outage_and_show_after_it(site):
-    with ServerProcess() as server, Client.from_url(server.url, defaults="0.8") as client:
+    with ServerProcess() as server, Client.from_url(server.url) as client:
         options = {"namespace": client.namespace, "timeout": 0.3}
         site.use(OWN_VIEW, LOCATION=server.url, OPTIONS=options)
         other_process = client.likes("stars", store=store_of("stars"), **OPTIONS)

@@ -17,6 +17,7 @@ from django.db.models import F
 from django.forms import inlineformset_factory
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
+from support.defaults import original_defaults
 
 from fencepost import OutcomeUnknown, Refused
 from fencepost.integrations.django.apps import create_tables
@@ -36,7 +37,6 @@ from integrations.django_project.like_site import (
     on_servers,
     on_sqlite,
 )
-from support.defaults import original_defaults
 
 
 class Site:

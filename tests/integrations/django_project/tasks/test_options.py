@@ -2,6 +2,7 @@
 
 import pytest
 from django.conf import settings
+from support.defaults import NEWEST
 
 from fencepost import Refused
 from fencepost.integrations.django.tasks import backend, task_options
@@ -9,7 +10,6 @@ from fencepost.integrations.django.tasks.framework import exceptions, signals, t
 from fencepost.integrations.django.tasks.options import OwnOptions, declared
 from fencepost.testing import DueJobs
 from integrations.django_project.forum import tasks
-from support.defaults import NEWEST
 from support.option_pairs import BEHAVIOURS, covering_sets, expected_run
 
 pytestmark = pytest.mark.parametrize("defaults", [None, NEWEST])

@@ -3,6 +3,7 @@
 import pytest
 from django.conf import settings
 from django.db import OperationalError, connections
+from support.defaults import original_defaults
 
 from fencepost import OutcomeUnknown, Unavailable
 from fencepost.integrations.django.tasks import runner
@@ -12,7 +13,6 @@ from fencepost.integrations.django.tasks.runner import is_outage, outage_delay
 from fencepost.jobs import Backoff
 from integrations.django_project.forum import tasks
 from integrations.django_project.like_site import liked_post
-from support.defaults import original_defaults
 from support.require import require
 from support.servers.postgres import PostgresProcess, has_postgres
 from support.servers.valkey import ServerProcess

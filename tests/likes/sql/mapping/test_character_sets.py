@@ -141,10 +141,10 @@ def test_control_an_unstorable_reason_fails_the_whole_flush(engine, monkeypatch)
     [("mariadb pymysql utf8", "mysql+aiomysql"), ("postgres psycopg LATIN1", "postgresql+asyncpg")],
     indirect=["engine"],
 )
-async def test_plain_likes_on_an_async_engine(engine, driver, server_url, namespace, defaults):
+async def test_plain_likes_on_an_async_engine(engine, driver, server_url, namespace):
     url = engine.url.set(drivername=driver)
     store = AsyncSqlLikes(create_async_engine(url, poolclass=sa.NullPool), **LIKES)
-    async with AsyncClient.from_url(server_url, namespace=namespace, defaults=defaults) as client:
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         likes = client.likes("posts", store=store, **OPTIONS)
         await likes.preload([1])
         await likes.like(1, "👍")
@@ -155,15 +155,13 @@ async def test_plain_likes_on_an_async_engine(engine, driver, server_url, namesp
 
 
 @on_utf8mb3
-def test_dead_letters_can_be_settled_once_the_url_is_corrected(
-    engine, client, server_url, defaults, caplog
-):
+def test_dead_letters_can_be_settled_once_the_url_is_corrected(engine, client, server_url, caplog):
     narrow = open_reactions(client, engine)
     for user in ("bob", "👍", "👎", "banned👍", LONGEST_ID):
         narrow.react(1, user, "👍")
     narrow.drain(60)
     caplog.clear()
-    with client.from_url(server_url, namespace=client.namespace, defaults=defaults) as other:
+    with client.from_url(server_url, namespace=client.namespace) as other:
         wide = open_reactions(other, with_utf8mb4(engine))
         wide.check()
         assert "character set" not in caplog.text
@@ -230,7 +228,7 @@ engine = sa.create_engine(database)
 rows = sa.Table("reactions", sa.MetaData(), autoload_with=engine)
 item = rows.metadata.tables["posts"].c.id
 store = SqlLikes(engine, item=item, count=None, likes=rows, liked_at=None, kind="kind", kinds=None)
-with Client.from_url(server, namespace=namespace, defaults="0.8") as client:
+with Client.from_url(server, namespace=namespace) as client:
     cache = client.reactions("posts", store=store, **{options})
     print(ascii(sorted((letter.user, *letter.added) for letter in cache.dead_letters())))
     cache.discard_dead_letters(user={user!a})

@@ -5,10 +5,10 @@ import datetime
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
+from support.defaults import original_defaults
 
 from fencepost import Client, Refused
 from fencepost.likes import SqlLikes
-from support.defaults import original_defaults
 
 OLD = datetime.datetime(2020, 1, 1)
 UNSIGNED = sa.Integer().with_variant(mysql.INTEGER(unsigned=True), "mysql")

@@ -109,7 +109,7 @@ async def likes(driver, engine, client, server_url, namespace):
     if "async" in driver:
         own = create_async_engine(url)
         store = AsyncSqlLikes(own, **TABLES)
-        async with AsyncClient.from_url(server_url, namespace=namespace, defaults="0.8") as other:
+        async with AsyncClient.from_url(server_url, namespace=namespace) as other:
             likes = other.likes("posts", store=store, load_timeout=60, **CLICKS)
             yield AwaitableLikes(likes, None)
         await own.dispose()
