@@ -107,7 +107,7 @@ def test_calls_accept_timedelta(open_client):
 
 def test_write_behind_accepts_integers_and_timedelta_but_not_hashed_keys(open_client):
     saved, hour = [], timedelta(hours=1)
-    writer = open_client().cache("rows", shards=1, on_down="raise").behind(saved.extend)
+    writer = open_client().cache("rows", shards=1, on_down="raise").behind(saved.extend, gate=None)
     with writer.flusher(drain=hour):
         writer.set(7, "v", ttl=hour)
         with pytest.raises(Refused, match="4096"):

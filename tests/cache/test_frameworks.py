@@ -35,7 +35,7 @@ def test_background_threads_close_their_django_connections(
         until_sync(lambda: cache.get("k", load) == 42 and len(connections) == 2)
 
     def in_flusher(client: Client) -> None:
-        writes = client.cache("d", shards=1, on_down="raise").behind(load)
+        writes = client.cache("d", shards=1, on_down="raise").behind(load, gate=None)
         with writes.flusher():
             writes.set("k", 42)
             # Otherwise the final drain would save it in this thread.

@@ -124,8 +124,8 @@ def test_old_backlog_delays_a_writer_once_if_its_flusher_is_blocked(
     monkeypatch.setattr(pacing, "has_leader", has_leader)
     monkeypatch.setattr(pacing, "FLUSHER_WAIT", 0.01)
     monkeypatch.setattr(pacing, "_NO_WAIT", 1000)
-    writer = cache.behind(saved.extend, max_age_dirty=1000)
-    cache.behind(len).set("old", FILLER)
+    writer = cache.behind(saved.extend, gate=None, max_age_dirty=1000)
+    cache.behind(len, gate=None).set("old", FILLER)
     client.command("ZINCRBY", writer._shards[0].keys.since, -800_000, "old")
     writer.set("first", FILLER)
     session.add(Row(text="import"))
@@ -136,7 +136,7 @@ def test_old_backlog_delays_a_writer_once_if_its_flusher_is_blocked(
 
 @on_sqlite
 def test_writer_with_much_room_rarely_reads_the_backlog(session, cache):
-    writer = cache.behind(len)
+    writer = cache.behind(len, gate=None)
     writer._backpressure.record(0, 80_000, 0.0)
     writer._backpressure.update_level(0.0)
     writer._backpressure.next_poll = math.inf
@@ -155,7 +155,7 @@ from fencepost import Client
 from fencepost.cache import sessions
 cache = Client.from_url(sys.argv[1], namespace=sys.argv[2]).cache("a", shards=1)
 import sqlalchemy
-cache.behind(len)
+cache.behind(len, gate=None)
 with sqlalchemy.create_engine("sqlite://").begin() as connection:
     connection.exec_driver_sql("CREATE TABLE orders (id)")
     connection.exec_driver_sql("INSERT INTO orders VALUES (1)")
@@ -208,8 +208,8 @@ async def test_async_writer_minds_only_the_transaction_of_its_task(
         saved.extend(values_in(batch))
 
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
-        writer = client.cache("drafts", shards=1).behind(save_many, max_dirty=LIMIT)
-        filler = client.cache("drafts", shards=1).behind(save_many)
+        writer = client.cache("drafts", shards=1).behind(save_many, gate=None, max_dirty=LIMIT)
+        filler = client.cache("drafts", shards=1).behind(save_many, gate=None)
         for key in range(30):
             await filler.set(key, FILLER)
         await writer.set(0, FILLER)

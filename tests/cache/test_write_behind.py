@@ -93,9 +93,9 @@ class Source:
 class Writer:
     """An async interface to a sync or async write-behind writer."""
 
-    def __init__(self, api: CacheAdapter, source: Source, **options: Any) -> None:
+    def __init__(self, api: CacheAdapter, source: Source, gate: Any = None, **options: Any) -> None:
         self.api, self.source = api, source
-        self.writes = api.cache.behind(source.save, **options)
+        self.writes = api.cache.behind(source.save, gate=gate, **options)
 
     def __getattr__(self, verb: str) -> Any:
         method = getattr(self.writes, verb)
@@ -364,7 +364,11 @@ async def test_retry_does_not_overwrite_a_concurrent_write(
     writer.source.refuses = {"poison": Unsaveable("too bad")}
     await writer.set("k", "poison")
     await writer.drain()
-    other = open_client().cache("products", shards=2, on_down="raise").behind(writer.source.save)
+    other = (
+        open_client()
+        .cache("products", shards=2, on_down="raise")
+        .behind(writer.source.save, gate=None)
+    )
     replay = dead_letters.replay
 
     def overtaken(*args: Any) -> Any:
@@ -524,7 +528,7 @@ def save(batch):
             raise Unsaveable("no")
 
 with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=30) as client:
-    sys.exit(client.cache("rows", shards=1, on_down="raise").behind(save).drain(30))
+    sys.exit(client.cache("rows", shards=1, on_down="raise").behind(save, gate=None).drain(30))
 """
 
 
@@ -534,7 +538,7 @@ def test_released_flusher_saves_its_replayed_dead_letter(client, server, namespa
         command = [sys.executable, "-c", RELEASED_FLUSHER, server.url, namespace, mode]
         return subprocess.check_output(command, env=release_env(release), text=True)
 
-    writer = client.cache("rows", shards=1, on_down="raise").behind(pytest.fail)
+    writer = client.cache("rows", shards=1, on_down="raise").behind(pytest.fail, gate=None)
     writer.set("k", "new")
     released_flush("reject")
     assert writer.replay_dead_letters() == 1
@@ -561,7 +565,7 @@ def test_write_to_a_function_key_is_saved_whole_as_plain_data(client, value, rea
     def draft(number: int) -> Draft:
         pytest.fail("the value is cached")
 
-    writer = cache.behind(source.save)
+    writer = cache.behind(source.save, gate=None)
     writer.set(draft.key(1), value)
     assert draft(1) == read
     assert writer.drain(30) == 0
@@ -747,7 +751,7 @@ async def test_direct_writes_are_rejected_on_a_write_behind_cache(
     with pytest.raises(Refused, match="write-behind"):
         await writer.api.write_around("k", Loader(kind).load)
     with pytest.raises(Refused, match="shards=16"):
-        make().cache.behind(writer.source.save)
+        make().cache.behind(writer.source.save, gate=None)
     with pytest.raises(Refused, match="on_down='raise'"):
         make(shards=4, on_down="load")
     with pytest.raises(Refused, match="no revision"):
@@ -755,7 +759,7 @@ async def test_direct_writes_are_rejected_on_a_write_behind_cache(
     with pytest.raises(Refused):
         await writer.set("k", object())
     with pytest.raises(Refused, match="batch_items"):
-        writer.api.cache.behind(writer.source.save, batch_items=0)
+        writer.api.cache.behind(writer.source.save, gate=None, batch_items=0)
     assert writer.source.batches == []
 
 
@@ -807,7 +811,7 @@ def test_full_server_can_invalidate_and_dead_letter(binary):
     with ServerProcess(binary) as server, Client.from_url(server.url) as client:
         cache = client.cache("products")
         cache.set("k", Loaded("v", revision=1))
-        writer = client.cache("rows", shards=1, on_down="raise").behind(save, tries=1)
+        writer = client.cache("rows", shards=1, on_down="raise").behind(save, gate=None, tries=1)
         writer.set("good", 1)
         writer.set("bad", 1)
         client.command("CONFIG", "SET", "maxmemory", "1")
@@ -878,7 +882,7 @@ def test_server_that_may_evict_the_journal_is_refused(
     with ServerProcess("valkey") as server, Client.from_url(server.url) as client:
         client.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
         cache = client.cache("c", shards=1, on_down="raise")
-        writes = cache.behind(lambda batch: None)
+        writes = cache.behind(lambda batch: None, gate=None)
         with pytest.raises(Refused, match="maxmemory-policy"):
             writes.set("k", 1)
 

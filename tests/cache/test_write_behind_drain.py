@@ -20,7 +20,7 @@ def test_only_one_wait_for_the_node_of_the_journal_counts(monkeypatch):
         Client.from_url(cluster.url, timeout=TIMEOUT, reconnect_timeout=0.1) as client,
     ):
         saved = []
-        writer = client.cache("drafts", shards=1).behind(saved.extend)
+        writer = client.cache("drafts", shards=1).behind(saved.extend, gate=None)
         home = cluster.owner(slot_of(writer._shards[0].keys.due))
         keys = {cluster.owner(slot_of(key)): key for key in "ab"}
 

@@ -118,7 +118,7 @@ def test_flusher_saves_and_deletes_rows(engine: Engine, client: Client) -> None:
 
 def test_gate_can_be_added_later(engine: Engine, client: Client) -> None:
     products, gate = client.cache("rows", **OPTIONS), SqlGate(engine)
-    writes = products.behind(lambda batch: None)
+    writes = products.behind(lambda batch: None, gate=None)
     writes.set("k", "saved without")
     assert writes.drain() == 0
     writes = products.behind(lambda batch: save_rows(engine, gate, batch), gate=gate)
@@ -131,7 +131,9 @@ def test_missing_gate_argument_is_reported(
     engine: Engine, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     gate = SqlGate(engine)
-    writes = client.cache("rows", **OPTIONS).behind(lambda batch: save_rows(engine, gate, batch))
+    writes = client.cache("rows", **OPTIONS).behind(
+        lambda batch: save_rows(engine, gate, batch), gate=None
+    )
     writes.set("k", "new")
     with writes.flusher(drain=0):
         until_sync(lambda: "gate=" in caplog.text)
@@ -283,7 +285,7 @@ def test_outage_after_a_partial_save_dead_letters_nothing(client, fault):
             raise error
         saved.extend(entry.key for entry in batch)
 
-    writes = client.cache("rows", **OPTIONS).behind(save, tries=1)
+    writes = client.cache("rows", **OPTIONS).behind(save, gate=None, tries=1)
     writes.set("a", 1)
     writes.set("b", 1)
     assert (writes.drain(30), writes.aside(), sorted(saved)) == (0, [], ["a", "b"])

@@ -126,7 +126,7 @@ def test_clear_needs_confirmation_and_respects_its_scope(client, cache, run):
 
 def test_unsaved_value_is_kept(client, run, explain):
     cache = client.cache("shop", shards=4, on_down="raise")
-    cache.behind(lambda batch: None).set("k", "draft")
+    cache.behind(lambda batch: None, gate=None).set("k", "draft")
     assert json.loads(run("invalidate", "shop", "k", "--json").stdout)["keys"] == {"k": "unsaved"}
     run("clear", "shop", "--yes")
     assert explain("k")["unsaved"]

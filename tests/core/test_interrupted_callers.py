@@ -289,7 +289,7 @@ def wait_for_replicas(site, n):
 
 def write_behind(site, n):
     cache = site.client.cache(f"w{n}", ttl=LONG, shards=1, on_down="raise")
-    return cache.behind(lambda _: wait())
+    return cache.behind(lambda _: wait(), gate=None)
 
 
 def first_write_behind(site, n):

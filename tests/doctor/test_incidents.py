@@ -89,7 +89,9 @@ def test_age_of_a_broken_tables_backlog_does_not_stop_likes(client, site, is_rep
 
 def test_old_backlog_is_told_from_a_delay_and_a_brief_lock(client, monkeypatch):
     monkeypatch.setattr(journals, "MIN_AGE", 100)
-    client.cache("views", shards=1, on_down="raise").behind(lambda batch: None).set("k", 1)
+    client.cache("views", shards=1, on_down="raise").behind(lambda batch: None, gate=None).set(
+        "k", 1
+    )
     keys = cache_shard(cache_prefix(client.namespace, "views"), 0)
 
     def report(age, due_in):

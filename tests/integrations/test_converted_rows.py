@@ -189,7 +189,7 @@ def test_write_behind_converts_for_readers_and_saves_what_the_cache_declares(
     cache = client.cache("users", shards=1, **({"type": Public} if typed else {}))
     read = reader(cache, Public)
     saved = []
-    writer = cache.behind(lambda batch: saved.extend(entry.value for entry in batch))
+    writer = cache.behind(lambda batch: saved.extend(entry.value for entry in batch), gate=None)
     row = session.get(User, 1)
     session.commit()
     writer.set(read.key(1), row)

@@ -32,7 +32,7 @@ def test_shutdown_drains_the_writes_of_the_last_job(
     app_client = client_type.from_url(server_url, namespace=client.namespace)
     queue, saved, started = app_client.jobs("work"), [], threading.Event()
     writer = app_client.cache("drafts", shards=1, on_down="raise").behind(
-        lambda batch: saved.extend(entry.value for entry in batch), flush_delay=20
+        lambda batch: saved.extend(entry.value for entry in batch), gate=None, flush_delay=20
     )
 
     @queue.job(name="slow")

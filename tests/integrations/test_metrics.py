@@ -120,7 +120,7 @@ def test_job_depth_lateness_and_failures(metrics, client):
 
 def test_write_behind_lag(metrics, client):
     metrics.instrument(client)
-    writer = client.cache("drafts", shards=1, on_down="raise").behind(lambda batch: None)
+    writer = client.cache("drafts", shards=1, on_down="raise").behind(lambda batch: None, gate=None)
     writer.set("key", 1)
     value = partial(metrics.value, cache="drafts")
     until_sync(lambda: value("write_behind_backlog_seconds") > 0)

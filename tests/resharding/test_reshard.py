@@ -158,7 +158,7 @@ def test_write_behind_keeps_versions_in_order_and_dead_letters(client):
         source.update({entry.key: entry.value for entry in batch})
 
     old_cache, new_cache = (client.cache("c", shards=n, on_down="raise") for n in (3, 2))
-    old, new = old_cache.behind(save), new_cache.behind(save)
+    old, new = old_cache.behind(save, gate=None), new_cache.behind(save, gate=None)
     latest = max(old.set(key, "old") for key in [*ITEMS, *rejected])
     assert old.drain(60) == 0
     reshard(old, 2)
@@ -175,7 +175,7 @@ def test_write_behind_keeps_versions_in_order_and_dead_letters(client):
 
 
 def test_writer_that_has_just_checked_the_old_number_is_rejected(client, monkeypatch):
-    old = client.cache("c", shards=3, on_down="raise").behind(print)
+    old = client.cache("c", shards=3, on_down="raise").behind(print, gate=None)
     reshard(old, 2)
     monkeypatch.setattr("fencepost.cache.engine.base.SHARD_CHECK_INTERVAL", 3600)
     for key in ITEMS:
@@ -203,12 +203,12 @@ async def test_async_gate_admits_writes_after_each_change(server_url, namespace,
 
 
 def test_previous_release_needs_the_new_number(client, server_url, namespace):
-    reshard(client.cache("c", shards=3, on_down="raise").behind(print), 2)
+    reshard(client.cache("c", shards=3, on_down="raise").behind(print, gate=None), 2)
     program = f"""
 from fencepost import Client
 client = Client.from_url({server_url!r}, namespace={namespace!r}, budget=30)
 for shards in (2, 3):
-    client.cache("c", shards=shards, on_down="raise").behind(print).set("k", shards)
+    client.cache("c", shards=shards, on_down="raise").behind(print, gate=None).set("k", shards)
 """
     result = subprocess.run(
         [sys.executable, "-c", program], env=release_env("dcda952"), capture_output=True, text=True

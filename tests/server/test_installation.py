@@ -38,7 +38,9 @@ def test_only_a_crash_is_logged_as_a_possible_loss(data, caplog, clean):
             client.command("PING")
             if run != 1:  # A clean run in between must not hide the crash.
                 client.likes("posts", store=store).like(1, run)
-                client.cache("titles", shards=1, on_down="raise").behind(print).set("1", "a")
+                client.cache("titles", shards=1, on_down="raise").behind(print, gate=None).set(
+                    "1", "a"
+                )
             if run == 0 and not clean:
                 crash(data)
         assert_stopped(data)

@@ -21,7 +21,7 @@ def store(engine):
 
 client = Client.from_url({url!r}, namespace={namespace!r}, timeout=30)
 cache, lock = client.cache("c", near=NearOptions()), client.lock("l")
-writes = client.cache("w", shards=2, on_down="raise").behind(saved.extend)
+writes = client.cache("w", shards=2, on_down="raise").behind(saved.extend, gate=None)
 likes, queue = client.likes("posts", store=store(sa.create_engine("sqlite://"))), client.jobs("q")
 
 async def call(result):

@@ -44,7 +44,7 @@ def test_running_save_finishes_while_the_server_is_silent(client, proxy):
         threading.Event().wait(0.2)  # This is far beyond the limit.
         saved.extend(changes)
 
-    writer = client.cache("drafts", shards=1).behind(save_many)
+    writer = client.cache("drafts", shards=1).behind(save_many, gate=None)
     with writer.flusher(drain=0):
         writer.set("key", 1)
         assert entered.wait(TIMEOUT)

@@ -75,10 +75,12 @@ def test_typed_cache_misses_on_every_read(open_client, options):
 def test_unsaved_value_is_converted_instead_of_dropped(open_client):
     old, new = ADDED
     options, saved = {"shards": 1, "on_down": "raise"}, []
-    open_client().cache("c", type=type(old), **options).behind(saved.extend).set("a", old)
+    open_client().cache("c", type=type(old), **options).behind(saved.extend, gate=None).set(
+        "a", old
+    )
     cache = open_client().cache("c", type=type(new), **options)
     assert cache.get("a", pytest.fail).id == 1
-    cache.behind(saved.extend).drain()
+    cache.behind(saved.extend, gate=None).drain()
     assert [entry.value.id for entry in saved] == [1]
 
 

@@ -132,7 +132,10 @@ def test_refresh_of_a_key_filled_in_by_hand_warns(cache, caplog):
 
 def test_write_behind_of_a_key_filled_in_by_hand_warns(client, caplog):
     cache = client.cache("drafts", shards=1, on_down="raise")
-    title, writer = cache.cached("article:{id}")(lambda id: 1), cache.behind(lambda batch: None)
+    title, writer = (
+        cache.cached("article:{id}")(lambda id: 1),
+        cache.behind(lambda batch: None, gate=None),
+    )
     writer.set(title.key("my-post"), 2)
     assert "key()" not in caplog.text
     writer.set("article:my-post", 3)

@@ -140,7 +140,7 @@ def test_clear_reaches_every_cluster_node_and_near_cache(cluster, open_client):
 
 def test_clear_keeps_unsaved_writes(open_client):
     cache, saved = open_client().cache("rows", shards=4, on_down="raise"), []
-    writer = cache.behind(saved.extend)
+    writer = cache.behind(saved.extend, gate=None)
     cache.get("loaded", lambda: 1)
     writer.set("unsaved", 2)
     cache.clear()

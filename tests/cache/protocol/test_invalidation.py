@@ -101,7 +101,7 @@ async def test_tag_versions_outlive_their_entries(make: Make, kind: str) -> None
     await api.set("t", "v", tags=["touch"])
     await api.touch("t", ttl=day)
     behind = make("behind", shards=1, on_down="raise")
-    writes = behind.cache.behind(print)
+    writes = behind.cache.behind(print, gate=None)
     answer = writes.set("b", "v", tags=["behind"], ttl=day)
     if kind == "async":
         await answer

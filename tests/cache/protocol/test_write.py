@@ -101,7 +101,7 @@ async def test_save_may_be_a_lambda_around_a_coroutine_function(
         await cache.write_around("around", lambda: save("around", 1))
         await cache.write_through("through", 2, lambda value: save("through", value))
         behind = client.cache("behind", shards=1, on_down="raise").behind(
-            lambda batch: save_many(batch)
+            lambda batch: save_many(batch), gate=None
         )
         await behind.set("behind", 3)
         await behind.drain()

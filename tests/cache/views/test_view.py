@@ -68,7 +68,7 @@ async def test_snapshot_from_after_a_change_is_published(make, change):
 @only_threads
 async def test_snapshot_from_before_a_write_behind_save_is_not_published(make):
     api = make(shards=1, on_down="raise")
-    writer = api.cache.behind(lambda batch: None)
+    writer = api.cache.behind(lambda batch: None, gate=None)
     writer.set("k", "new")
     old = Transaction()
     assert await api.get("k", lambda: "old", session=Transaction(written=True)) == "new"

@@ -63,7 +63,9 @@ FEATURES = {
     "invalidate": lambda _: native().invalidate(new_key()),
     "write_through": lambda _: native().write_through(new_key(), 1, lambda _: write("")),
     "write_around": lambda _: native().write_around(new_key(), lambda: write("")),
-    "write-behind": lambda _: get_client().cache("other", shards=1).behind(len).set(1, 1),
+    "write-behind": lambda _: (
+        get_client().cache("other", shards=1).behind(len, gate=None).set(1, 1)
+    ),
     "get_or_set": lambda _: backend.get_or_set(new_key(), read),
     "lock": hold_lock,
     "reservation": reserve_lock,
@@ -131,7 +133,9 @@ class Site:
         self.running.enter_context(self.like_photo(**hooks).flusher(drain=0))
 
     def flush_value(self, save_many):
-        writer = get_client().cache("behind", shards=1).behind(save_many, flush_delay=0.01)
+        writer = (
+            get_client().cache("behind", shards=1).behind(save_many, gate=None, flush_delay=0.01)
+        )
         self.running.enter_context(writer.flusher(drain=0))
         writer.set(1, 1)
 
@@ -183,7 +187,7 @@ def save_many_of_a_flusher(site):
 
 @callback(on_caller=True)
 def save_many_of_drain(site):
-    writer = get_client().cache("behind", shards=1).behind(site.callback)
+    writer = get_client().cache("behind", shards=1).behind(site.callback, gate=None)
     writer.set(1, 1)
     writer.drain(TIMEOUT)
 
@@ -278,7 +282,7 @@ def async_save_below_async_to_sync(site):
 
 @callback(on_caller=False)
 def plain_save_many_of_the_async_api(site):
-    writer = get_async_client().cache("behind", shards=1).behind(site.callback)
+    writer = get_async_client().cache("behind", shards=1).behind(site.callback, gate=None)
 
     async def save():
         await writer.set(1, 1)
@@ -330,7 +334,7 @@ def test_connection_lasts_for_the_outermost_call_of_a_background_thread():
         native().get(1, read)
         drivers.extend([before, connection.connection])
 
-    writer = get_client().cache("behind", shards=1).behind(save_many, flush_delay=0.01)
+    writer = get_client().cache("behind", shards=1).behind(save_many, gate=None, flush_delay=0.01)
     with writer.flusher():
         writer.set(1, 1)
         until_sync(lambda: not writer.backlog().values)
@@ -371,7 +375,7 @@ def test_end_of_a_flusher_cancels_a_wait_of_save_many():
         with client.lock("busy"):
             write("saved")
 
-    writer = client.cache("behind", shards=1).behind(save_many, flush_delay=0.01)
+    writer = client.cache("behind", shards=1).behind(save_many, gate=None, flush_delay=0.01)
     with client.lock("busy"), writer.flusher(drain=0):
         writer.set(1, 1)
         assert began.wait(TIMEOUT)

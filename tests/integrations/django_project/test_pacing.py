@@ -175,7 +175,7 @@ def test_transaction_of_a_test_case_does_not_count(caplog):
 
 @on_sqlite
 def test_drain_in_a_transaction_warns_once_and_still_saves(caplog):
-    writer = get_client().cache("drafts", shards=1).behind(save_many)
+    writer = get_client().cache("drafts", shards=1).behind(save_many, gate=None)
     writer.drain()
     assert "inside atomic()" not in caplog.text
     with transaction.atomic():

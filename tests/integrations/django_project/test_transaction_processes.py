@@ -32,8 +32,8 @@ def save_many(batch):
     for entry in batch:
         write(entry.value)
 
-writer = client.cache("drafts", shards=1).behind(save_many, max_dirty=40)
-filler = client.cache("drafts", shards=1).behind(save_many)
+writer = client.cache("drafts", shards=1).behind(save_many, gate=None, max_dirty=40)
+filler = client.cache("drafts", shards=1).behind(save_many, gate=None)
 for key in range(30):
     filler.set(key, "filler")
 writer.set(0, "filler")

@@ -88,7 +88,7 @@ def test_native_client_writes_with_the_connection_handler_of_django_4_0(client, 
         patch.setattr(connections, "close_all", lambda: None)
         patch.setattr("fencepost.cache.views.view._providers", [])  # The integration adds one.
         assert client.cache("prices").write_through(1, 59, saved.append).published
-        writer = client.cache("drafts", shards=1).behind(saved.append)
+        writer = client.cache("drafts", shards=1).behind(saved.append, gate=None)
         writer.set(1, "draft")
         writer.drain()
     assert len(saved) == 2

@@ -108,7 +108,9 @@ def test_standby_joins_a_leader_that_cannot_save(process, stack, engine, patient
 def test_change_wakes_a_flusher_that_does_not_poll(process, stack, engine, client, monkeypatch):
     monkeypatch.setattr(standby, "IDLE_POLL", NEVER)
     saved = []
-    writes = client.cache("c", shards=16, on_down="raise").behind(saved.extend, flush_delay=0)
+    writes = client.cache("c", shards=16, on_down="raise").behind(
+        saved.extend, gate=None, flush_delay=0
+    )
     start(stack, writes)
     start(stack, process(shards=16))
     like_and_wait(process(shards=16), engine, "ann")
