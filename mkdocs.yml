@@ -35,10 +35,7 @@ plugins:
           paths: [src]
           options:
             extensions: [tools/griffe_options.py]
-            filters:
-              - "!^_"
-              # These are aliases from earlier releases.
-              - "!^(aside|budget|load_limit|standing|waiting)$"
+            filters: ["!^_"]
             show_overloads: false
             inherited_members: true
             merge_init_into_class: true
@@ -66,7 +63,7 @@ nav:
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, cron.md, job-limits.md, outbox.md, finding-jobs.md]
   - Integrations: [django.md, django-tasks.md, django-guards.md, sqlalchemy.md, transactions.md]
-  - Production: [production.md, defaults.md, deployment.md, embedded.md, operations.md, stored-data.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
+  - Production: [production.md, deployment.md, embedded.md, operations.md, stored-data.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:
       - guarantees/client.md
@@ -87,4 +84,4 @@ nav:
       - reference/integrations.md
       - reference/testing.md
   - changelog.md
-  - Appendices: [reference/rules.md, benchmark-details.md, early-releases.md]
+  - Appendices: [reference/rules.md, benchmark-details.md]

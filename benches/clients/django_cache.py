@@ -16,7 +16,7 @@ ROWS = {f"user:{n}": {"id": n, "name": f"user {n}", "tags": ["a", "b"]} for n in
 
 async def _backend(path: str, url: str, method: str) -> AsyncIterator[RunRound]:
     config = {"BACKEND": path, "LOCATION": url, "KEY_PREFIX": path.partition(".")[0]}
-    settings.configure(SECRET_KEY="benchmark", CACHES={"default": config}, FENCEPOST={})
+    settings.configure(SECRET_KEY="benchmark", CACHES={"default": config})
     cache, keys = caches["default"], itertools.cycle(ROWS)
     cache.set_many(ROWS, None)
     assert all(cache.get(key) == row for key, row in ROWS.items())

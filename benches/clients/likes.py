@@ -113,7 +113,7 @@ async def fencepost(**arguments: Any) -> AsyncIterator[RunRound]:
     from fencepost.likes import LikeOptions
 
     work, caches = Workload(**arguments), []
-    options = LikeOptions(popular_memory=0) if work.kind == "viral" else LikeOptions()
+    options = LikeOptions(memory=0) if work.kind == "viral" else LikeOptions()
     durability = "committed" if work.kind == "committed" else "behind"
 
     def change(post: int, user: int, liked: bool) -> Any:
