@@ -266,7 +266,8 @@ class Flusher:
             return State.IDLE
         # A failure may be this process's own, so the other flushers must try too.
         late = pressure.oldest > pressure.options.flush_delay + MAX_LAG
-        return State.BEHIND if late or self._log.failures else State.BUSY
+        needs_help = late or self._log.failures or self._rescue.has_declined
+        return State.BEHIND if needs_help else State.BUSY
 
     async def _rest(self, is_busy: bool) -> None:
         idle_for = self._io.now() - self._worked_at
@@ -320,7 +321,7 @@ class Flusher:
         rescue = self._rescue
         writer_leads = leader is not None and leader.rank != Rank.READER
         try:
-            if not writer_leads and await rescue.is_unattended():
+            if not writer_leads and await rescue.may_stand_in():
                 await self._run_timers()
             until = await rescue.abandoned_until(writer_leads)
             if until is not None:
