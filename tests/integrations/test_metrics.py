@@ -234,7 +234,7 @@ def test_async_backlog_without_an_event_loop(metrics, client, server_url):
 def test_scrape_survives_an_outage(metrics, server, namespace):
     with (
         Proxy(server.url) as proxy,
-        Client.from_url(proxy.url, namespace=namespace, budget=0.3) as client,
+        Client.from_url(proxy.url, namespace=namespace, timeout=0.3) as client,
     ):
         queue = client.jobs("mail")
         metrics.instrument(client)

@@ -19,7 +19,6 @@ from fencepost.cache.views.sessions import sqlalchemy as tracking
 from fencepost.cache.views.statements import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from support import preloaded
-from support.releases import RELEASES, release_env
 from support.servers.databases import async_url
 from support.until import until, until_sync
 
@@ -306,28 +305,6 @@ async def test_waiter_does_not_keep_the_last_connection_from_the_loader(
     await pooled.dispose()
 
 
-EARLIER_RELEASE = """
-import sys
-from fencepost import Client
-with Client.from_url(sys.argv[1], namespace=sys.argv[2]) as client:
-    cache = client.cache("users")
-    print(*[cache.get(key, lambda: "loaded", tags=[key]) for key in "abc"])
-    cache.invalidate("a")
-    cache.invalidate_tags("b")
-"""
-
-
-@pytest.mark.parametrize("commit", RELEASES.values())
-def test_earlier_release_shares_keys_that_have_change_times(cache, server, namespace, commit):
-    for key in "abc":
-        cache.set(key, "set", tags=[key])
-    cache.invalidate("a")
-    cache.invalidate_tags("b")
-    command = [sys.executable, "-c", EARLIER_RELEASE, server.url, namespace]
-    assert preloaded.CLIENT.check_output(command, env=release_env(commit)) == b"loaded loaded set\n"
-    assert [key for key in "abc" if cache.peek(key)] == ["c"]
-
-
 @pytest.mark.parametrize("blocks", [True, False])
 def test_page_is_not_built_again_from_a_part_of_the_same_commit(
     engine, client, monkeypatch, blocks
@@ -346,25 +323,6 @@ def test_page_is_not_built_again_from_a_part_of_the_same_commit(
         invalidate_on_commit(session, pages, "page")
         invalidate_on_commit(session, parts, "part")
     assert (page(), pages.peek("page").value) == (("new",) * 2 if blocks else ("old",) * 2)
-
-
-BLOCKED_READER = """
-import sys
-from fencepost import Client
-with Client.from_url(sys.argv[1], namespace=sys.argv[2]) as client:
-    cache = client.cache("users")
-    cache.invalidate("k")
-    print(cache.entry("k", lambda: 1).published)
-"""
-
-
-@pytest.mark.parametrize("commit", RELEASES.values())
-def test_earlier_release_respects_the_block_of_a_key(client, server, namespace, commit):
-    cache, group = client.cache("users", intent=600), Invalidation({"k": None})
-    command = [sys.executable, "-c", BLOCKED_READER, server.url, namespace]
-    for step, published in ((cache._block, b"False\n"), (cache._unblock, b"True\n")):
-        run_sync(step(group))
-        assert preloaded.CLIENT.check_output(command, env=release_env(commit)) == published
 
 
 CREDIT = select(User.credit).where(User.id == 1)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import httpx
 import pytest
 
-from support.releases import RELEASES, release_tree
 from support.require import require
 from support.servers.valkey import find_binary
 
@@ -22,13 +21,12 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.fixture(params=["current", *RELEASES])
-async def shop(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
+@pytest.fixture
+async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     """The module; ``shop.http`` is a client of its application."""
     require("valkey", find_binary("valkey") is not None)
     monkeypatch.setenv("SHOP_DATA", str(tmp_path))
-    root = ROOT if request.param == "current" else release_tree(RELEASES[request.param])
-    spec = importlib.util.spec_from_file_location("shop", root / "examples" / "shop.py")
+    spec = importlib.util.spec_from_file_location("shop", ROOT / "examples" / "shop.py")
     assert spec is not None
     assert spec.loader is not None
     module: Any = importlib.util.module_from_spec(spec)

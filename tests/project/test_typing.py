@@ -15,7 +15,7 @@ from fencepost.likes import SQLLikes  # mistake
 from fencepost.local import LocalCache
 
 minute = timedelta(minutes=1)
-client = Client.from_env(namespace="a", budget=minute)
+client = Client.from_env(namespace="a", timeout=minute)
 cache = client.cache("a", ttl=minute)
 numbers = client.cache("b", type=int)
 queue = client.jobs("q")
@@ -51,8 +51,8 @@ async def main() -> None:
     seconds: float = NearOptions(ttl=minute).ttl
     NearOptions(ttl="1")  # mistake
     Client.from_url("redis://", namespce="a")  # mistake
-    Client.from_env(defaults="0.6")  # mistake
-    Client.embedded(budget="2")  # mistake
+    Client.from_env(defaults="1.0")  # mistake
+    Client.embedded(timeout="2")  # mistake
     client.cache("a", tll=1)  # mistake
     client.cache("a", on_down="ignore")  # mistake
     client.jobs("q", leese=1)  # mistake
