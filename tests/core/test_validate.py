@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from fencepost import Client, Refused
+from fencepost import Refused
 from fencepost._core import validate
 
 
@@ -27,21 +27,3 @@ def test_keys_become_plain_strings():
     keys = [validate.key("key", value) for value in (member, 1, UUID(int=0))]
     assert keys == ["a", "1", str(UUID(int=0))]
     assert {type(key) for key in keys} == {str}
-
-
-@pytest.mark.parametrize(
-    ("options", "namespace", "warns"),
-    [
-        ({}, "fp", True),
-        ({"use_env_namespace": True}, "staging", False),
-        ({"namespace": "a"}, "a", False),
-    ],
-)
-def test_namespace_variable_is_used_only_on_request(
-    options, namespace, warns, server_url, monkeypatch, caplog
-):
-    monkeypatch.setenv("FENCEPOST_URL", server_url)
-    monkeypatch.setenv("FENCEPOST_NAMESPACE", "staging")
-    with Client.from_env(**options) as client:
-        assert client.namespace == namespace
-    assert ("FENCEPOST_NAMESPACE" in caplog.text) is warns

@@ -124,24 +124,18 @@ def test_invalid_setting_is_named(
     assert client.command("PING") == b"PONG"
 
 
-def test_defaults_are_chosen_before_any_cache_exists(server_url: str) -> None:
-    app = application(server_url, FENCEPOST_DEFAULTS="0.5")
-    with FlaskClient(defaults="0.5") as early, FlaskClient(app) as late:
-        cache = early.cache("pages")
-        early.init_app(app)
-        assert cache.options.retry_invalidations
-        assert late.cache("pages").options.retry_invalidations
-    with FlaskClient() as client, pytest.raises(Refused, match="pass defaults="):
-        client.init_app(app)
+def test_namespace_variable_of_the_environment_is_not_ignored(monkeypatch, server_url):
+    monkeypatch.setenv("FENCEPOST_NAMESPACE", "staging")
+    with pytest.raises(Refused, match=r"'staging'.*namespace='fp' to keep.*os\.environ"):
+        FlaskClient()
+    for namespace in ("fp", "staging"):
+        with FlaskClient(application(server_url), namespace=namespace) as client:
+            assert client.namespace == namespace
 
 
-@pytest.mark.parametrize(("given", "configured"), [("0.8", "1.0"), ("1.0", "0.8")])
-def test_both_names_of_the_defaults_match(server_url, given, configured):
-    with FlaskClient(defaults=given) as client:
-        with pytest.raises(Refused, match="pass defaults="):
-            client.init_app(application(server_url, FENCEPOST_DEFAULTS="0.5"))
-        client.init_app(application(server_url, FENCEPOST_DEFAULTS=configured))
-        assert client.command("PING") == b"PONG"
+def test_unknown_option_is_named_before_the_client_has_an_application():
+    with pytest.raises(TypeError, match="'defaults'"):
+        FlaskClient(defaults="1.0")
 
 
 def test_hot_key_reports_outlast_init_app(client, server_url):
