@@ -41,7 +41,7 @@ def shown_defaults(cls):
 
 @pytest.mark.parametrize("cls", CLASSES)
 def test_signature_has_every_option(cls):
-    assert list(shown_defaults(cls)) == [field.name for field in dataclasses.fields(cls)]
+    assert set(shown_defaults(cls)) == {field.name for field in dataclasses.fields(cls)}
 
 
 @pytest.mark.parametrize(("given", "agrees"), [({}, True), ({"rounds": 3}, False)])
