@@ -152,7 +152,7 @@ def test_writer_observes_sqlalchemy_although_its_cache_is_older(server_url, name
     code = """
 import sys
 from fencepost import Client
-from fencepost.cache import sessions
+from fencepost.cache.views import sessions
 cache = Client.from_url(sys.argv[1], namespace=sys.argv[2]).cache("a", shards=1)
 import sqlalchemy
 cache.behind(len, gate=None)

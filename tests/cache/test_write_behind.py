@@ -766,11 +766,11 @@ async def test_direct_writes_are_rejected_on_a_write_behind_cache(
 async def flush(writer: Writer, *names: str) -> SaveReport:
     """Flush some keys of the only shard, due or not."""
     if writer.api.kind == "async":
-        report: SaveReport = await writer.writes._flush(0, names)
+        report: SaveReport = await writer.writes._journal.flush(0, names)
         return report
     from fencepost._core.port import run_sync
 
-    return await asyncio.to_thread(lambda: run_sync(writer.writes._flush(0, names)))
+    return await asyncio.to_thread(lambda: run_sync(writer.writes._journal.flush(0, names)))
 
 
 async def test_cancellation_during_flusher_shutdown_propagates() -> None:

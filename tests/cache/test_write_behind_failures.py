@@ -139,7 +139,7 @@ class Application:
     async def assert_waits(self, keys):
         """Flush more often than ``tries``, and check that the values wait with a visible cause."""
         for _ in range(2):
-            flush = self.writer._flush(0, list(keys))
+            flush = self.writer._journal.flush(0, list(keys))
             with pytest.raises(Exception, match=r"\w"):
                 await (flush if self.is_async else asyncio.to_thread(run_sync, flush))
         while not self.writer.stats()["failures"]:

@@ -54,6 +54,7 @@ def end(server_url, namespace, engine, client):
             ).all()
         return words, {
             "likes": rows_of(engine, 1) == {"first", "last"},
+            "value": "saved" in words,
             "invalidation": client.command("GET", f"{namespace}:delivered") == b"1",
             "registration": run_sync(client.jobs("mail").binding.destination.in_use()),
             "term": next(client.election("feed").observe()) is None,
@@ -229,22 +230,3 @@ util._exit_function()
 os._exit(0)
 """
     assert words_of(program) == finished
-
-
-async def test_released_closers_run_once_when_the_client_closes(server_url):
-    ran = []
-    with Client.from_url(server_url) as client:
-        client.closers["a"] = lambda: ran.append("sync")
-        async with AsyncClient.from_url(server_url) as async_client:
-            async_client.closers["a"] = lambda: ran.append("async")
-            assert not ran
-    client.close()
-    assert (ran, client.closers) == (["async", "sync"], {})
-
-
-def test_assigned_closers_run_although_one_fails(server_url, caplog):
-    ran = []
-    with Client.from_url(server_url) as client:
-        client.closers = {"last": lambda: ran.append("last"), "first": lambda: 1 / 0}
-    assert ran == ["last"]
-    assert "ZeroDivisionError" in caplog.text

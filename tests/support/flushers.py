@@ -23,7 +23,7 @@ def hold_automatic_flushers():
 
 @pytest.fixture
 def auto_flush(monkeypatch):
-    """Let this test's like caches start their automatic flushers."""
+    """Let this test's like caches and writers start their automatic flushers."""
     monkeypatch.setattr(Services, "auto_flush", True)
     monkeypatch.setattr(background, "LAST_FLUSH_TIME", 60)
     yield

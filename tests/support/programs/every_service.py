@@ -44,6 +44,9 @@ client = kind.from_url(url, namespace=namespace)
 options = LikeOptions(shards=1, flush_delay=LONG)
 likes = client.likes("posts", store=SqlLikes(engine, **TABLES), options=options)
 cache = client.cache("rows", near=NearOptions())
+writer = client.cache("drafts", shards=1).behind(
+    lambda batch: print(*(entry.value for entry in batch), flush=True), gate=None, flush_delay=LONG
+)
 queue = client.jobs("mail")
 election = client.election("feed", ttl=LONG, drain=60)
 terms = []
@@ -75,7 +78,6 @@ def leave_work_for_later_stages():
     client.health.owe(Owed("rows", log, apply, str), {"key": None}, Unavailable("down"))
     work_ended.set()
     log.addHandler(SlowHandler())
-    client.closers["unused"] = lambda: None
     listed = [*client.services, *services.of_process]
     print(*{type(service).__name__ for service in listed}, flush=True)
     with log_thread.deferred():
@@ -100,6 +102,7 @@ async def async_work(term):
 
 def start():
     likes.like(1, "first")
+    writer.set(1, "saved")
     cache.get("key", int)
     client.hotkeys.start()
     register_slowly()
@@ -109,6 +112,7 @@ def start():
 
 async def start_async():
     await likes.like(1, "first")
+    await writer.set(1, "saved")
     await cache.get("key", int)
     await client.hotkeys.start()
     register_slowly()
