@@ -1,4 +1,4 @@
-"""An application written against release 0.1.0. It runs unchanged on the current code."""
+"""What every release has stored: campus, caches, write-behind, jobs, the outbox and fences."""
 
 import contextlib
 import json
@@ -70,7 +70,7 @@ def campus(data, database, *options):
         "serve",
         "--port=0",
         "--no-samples",
-        "--no-duties",
+        "--no-leader",
     ]
     command += [f"--data={data}", f"--database={database}", *options]
     env = {name: value for name, value in os.environ.items() if not name.startswith("FENCEPOST_")}

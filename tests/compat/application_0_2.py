@@ -32,7 +32,7 @@ def typed_functions(client, ttl):
 def django_cache(url):
     if not settings.configured:
         settings.configure(SECRET_KEY="compatibility")
-    return FencepostCache(url, {"KEY_PREFIX": "site", "OPTIONS": {"budget": 30}})
+    return FencepostCache(url, {"KEY_PREFIX": "site", "OPTIONS": {"timeout": 30}})
 
 
 def populate(client, url, ttl):
@@ -43,7 +43,7 @@ def populate(client, url, ttl):
 
 def check(url):
     """Read everything back. Django's settings need a process of their own."""
-    client = Client.from_url(url, budget=30)
+    client = Client.from_url(url, timeout=30)
     for function, index, value in typed_functions(client, 60):
         assert describe(function(index)) == describe(value)
     # The fixture is from Python 3.11. Python 3.14 names unions differently, so one is loaded again.

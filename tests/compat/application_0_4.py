@@ -44,7 +44,8 @@ class Library:
         store.create_tables()
         options = LikeOptions(shards=2, ttl=ttl, max_age=ttl)
         self.likes = client.likes("books", store=store, options=options)
-        self.notes = client.cache("notes", ttl=ttl, shards=1, on_down="raise").behind(self._save)
+        notes = client.cache("notes", ttl=ttl, shards=1, on_down="raise")
+        self.notes = notes.behind(self._save, gate=None)
         self.queue = client.jobs("printer")
         slow = Backoff(DECADE, cap=DECADE, jitter=0)
         self.retried = self.queue.job(name="retried", backoff=slow, key=str)(self._print)
@@ -67,8 +68,7 @@ class Library:
                 connection.execute(books.insert().values(id=book, stars=len(users)))
                 for user in users:
                     connection.execute(stars.insert().values(book=book, user_id=user))
-        if hasattr(self.likes, "preload"):
-            self.likes.preload(list(READERS))
+        self.likes.preload(list(READERS))
         self.likes.status_many(list(READERS), 7)
         self.notes.set("margin", "é")
         self.notes.drain()

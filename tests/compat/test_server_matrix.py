@@ -37,7 +37,7 @@ def url(binary):
 
 @pytest.fixture
 def client(url):
-    with Client.from_url(url, budget=30) as client:
+    with Client.from_url(url, timeout=30) as client:
         yield client
 
 
@@ -64,7 +64,7 @@ def test_cache(client):
 def test_near_cache(client, url):
     near = client.cache("prices", ttl=600, near=NearOptions(ttl=300))
     until_sync(lambda: near.get("tea", lambda: 1) == 1 and near.stats()["near"]["entries"] > 0)
-    with Client.from_url(url, budget=30) as other:
+    with Client.from_url(url, timeout=30) as other:
         other.cache("prices", ttl=600).set("tea", 2)
     until_sync(lambda: near.get("tea", lambda: 0) == 2)
 
@@ -109,7 +109,7 @@ def test_locks(client):
 
 
 async def test_jobs_on_the_async_client(url):
-    async with AsyncClient.from_url(url, budget=30) as client:
+    async with AsyncClient.from_url(url, timeout=30) as client:
         queue, ran = client.jobs("mail"), []
 
         @queue.job(name="send", retries=0)
@@ -172,7 +172,7 @@ def test_quorum_lock_survives_one_failure(binary, url):
     with (
         ServerProcess(binary) as second,
         ServerProcess(binary) as third,
-        Quorum.from_urls([url, second.url, third.url], patience=5) as quorum,
+        Quorum.from_urls([url, second.url, third.url], timeout=5) as quorum,
     ):
         quorum.init()
         with quorum.lock("report", ttl=30) as before:

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from sqlalchemy import create_engine, event, inspect
 from sqlalchemy.exc import PendingRollbackError
-from support.defaults import NEWEST
 
 from compat.application import DECADE, KEYS, ORDER, USERS, Shop, campus, observable_names
 from compat.application_0_4 import Library
@@ -25,8 +24,9 @@ from fencepost.sql import guards, migrations
 from fencepost.sql.leases import SqlLeases
 from fencepost.testing import DueJobs
 from support import preloaded
-from support.releases import ALL_RELEASES
+from support.releases import ALL_RELEASES, PREVIOUS_VERSION, ROOT
 from support.servers.databases import run_script, schema_differences
+from support.until import until_sync
 
 HERE = Path(__file__).parent
 SUPERSEDED = {"1.0.0rc2"}
@@ -78,7 +78,7 @@ def rename_database(url, engine):
 
     ``adopt`` would start a new epoch, after which the release's cached items are not read.
     """
-    with Client.from_url(url, budget=30) as client:
+    with Client.from_url(url, timeout=30) as client:
         names = run_sync(SqlLeases(engine, "", "").identify(client.port)).names
         for key in client.command("KEYS", "*}:E"):
             if owner := client.command("HGET", key, "owner"):
@@ -96,7 +96,7 @@ def hide_restart(client):
 
 @pytest.fixture
 def client(embedded):
-    with Client.from_url(embedded.url, budget=30) as client:
+    with Client.from_url(embedded.url, timeout=30) as client:
         yield client
 
 
@@ -140,7 +140,7 @@ def test_library_data_is_whole(client, engine):
 
 @pytest.mark.parametrize("fixture_folder", folders(list(ALL_RELEASES)[2:]), indirect=True)
 def test_cached_likers_dead_letters_and_waiting_jobs_are_whole(embedded, engine):
-    with Client.from_url(embedded.url, namespace="library", budget=30, defaults=NEWEST) as client:
+    with Client.from_url(embedded.url, namespace="library", timeout=30) as client:
         Library(client, engine).check()
 
 
@@ -149,7 +149,7 @@ def test_cached_likers_dead_letters_and_waiting_jobs_are_whole(embedded, engine)
     "fixture_folder", ["v0.11.1/reactions/sqlite", "v1.5.0/reactions/sqlite"], indirect=True
 )
 def test_cached_pending_and_dead_lettered_reactions_are_whole(embedded, engine):
-    with Client.from_url(embedded.url, budget=30, defaults=NEWEST) as client:
+    with Client.from_url(embedded.url, timeout=30) as client:
         hide_restart(client)
         for name in KINDS:
             Forum(client, engine, name).check()
@@ -165,11 +165,11 @@ def test_pending_likes_and_dead_letters_of_format_1_are_whole(client, engine, re
     assert blog.formats() == {b"1"}
     assert blog.hashes()
     blog.check()
+    assert blog.formats() == {b"2"}
+    until_sync(lambda: not blog.hashes())
 
 
-def test_campus_data_is_whole_and_observable_names_remain(
-    client, embedded, engine, database_url, fixture_folder
-):
+def test_campus_data_is_whole(embedded, engine, database_url):
     counts = "SELECT id, like_count FROM activities WHERE id < 4"
     assert rows(engine, counts) == {(1, 3), (2, 1), (3, 0)}, "the journal holds the rest"
     with campus(embedded.data.parent, database_url) as http:
@@ -186,13 +186,23 @@ def test_campus_data_is_whole_and_observable_names_remain(
             "capacity": 1,
         }
         assert http.post("/api/activities", json=activity).json()["id"] > 4
-        names = observable_names(http, Shop(client, engine), embedded.url, database_url)
     assert rows(engine, counts) == {(1, 3), (2, 0), (3, 3)}
     expected = {(item, user) for item in (1, 3) for user in USERS}
     assert rows(engine, "SELECT activity_id, user_id FROM activities_likes") == expected
     assert schema_differences(engine) == []
+
+
+@pytest.mark.parametrize("fixture_folder", [f"v{PREVIOUS_VERSION}/sqlite"], indirect=True)
+def test_changelog_lists_each_removed_route_metric_and_json_field(
+    client, embedded, engine, database_url, fixture_folder
+):
+    with campus(embedded.data.parent, database_url) as http:
+        names = observable_names(http, Shop(client, engine), embedded.url, database_url)
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     for source, recorded in json.loads((fixture_folder.parent / "names.json").read_text()).items():
-        assert set(recorded) <= set(names[source]), source
+        for removed in set(recorded) - set(names[source]):
+            name = removed.removeprefix("fencepost_").removesuffix(" gauge")
+            assert f"`{name}`" in changelog, (source, removed)
 
 
 @pytest.mark.parametrize("version", [case(each, each) for each in list(ALL_RELEASES)[1:]])

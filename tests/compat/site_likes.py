@@ -1,18 +1,12 @@
-"""Runs the calls that it reads as JSON lines on a like cache, and prints a JSON line for each.
-
-This also runs on release 0.4.0, so it may use only that release's public API.
-"""
+"""An application with a like cache and concurrent callers. It also runs on the last release."""
 
 import contextlib
-import json
 import random
-import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 
-import msgspec
 import sqlalchemy as sa
 
+from compat.calls import DEFAULTS, answer_calls
 from fencepost import Client
 from fencepost.likes import LikeOptions, SqlLikes
 
@@ -44,29 +38,13 @@ class Site:
         )
         store = SqlLikes(engine, item=items.c.id, count=items.c.like_count, likes=rows)
         store.create_tables()
-        client = self.stack.enter_context(Client.from_url(url, namespace=namespace, budget=60))
+        client = Client.from_url(url, namespace=namespace, timeout=60, **DEFAULTS)
+        self.stack.enter_context(client)
         self.likes = client.likes("posts", store=store, options=LikeOptions(**options))
 
     def close(self):
         self.stopping = True
         self.stack.close()
-
-    def cli(self, *arguments):
-        """Return a command's exit status and output. ``--app __main__:likes`` is the like cache."""
-        from click.testing import CliRunner
-
-        from fencepost.cli.main import main
-
-        sys.modules["__main__"].likes = self.likes
-        result = CliRunner().invoke(main, arguments, catch_exceptions=False)
-        return result.exit_code, result.output
-
-    def flush_until_failure(self):
-        """Run a flusher, and return its first error."""
-        with self.likes.flusher(drain=0) as stats:
-            while not stats.last_failure:
-                time.sleep(0.01)
-            return stats.last_failure
 
     def start_traffic(self, name, items):
         """Start a flusher, and callers that each act as one user. ``items`` may have repetitions."""
@@ -105,16 +83,5 @@ class Site:
         return [(item, user) for item in liked]
 
 
-def main():
-    site = Site()
-    for line in sys.stdin:
-        name, arguments, keywords = json.loads(line)
-        try:
-            reply = {"result": getattr(site, name)(*arguments, **keywords)}
-        except Exception as error:
-            reply = {"error": f"{type(error).__name__}: {error}"}
-        print(msgspec.json.encode(reply).decode(), flush=True)
-
-
 if __name__ == "__main__":
-    main()
+    answer_calls(Site())

@@ -1,0 +1,117 @@
+"""An application with a cache, write-behind, jobs and locks. It also runs on the last release."""
+
+import contextlib
+from dataclasses import dataclass
+
+import sqlalchemy as sa
+
+import fencepost
+from compat.calls import DEFAULTS, answer_calls
+from fencepost import Client
+from fencepost.jobs import Backoff, outbox
+from fencepost.sql.gate import SqlGate
+
+
+@dataclass
+class Price:
+    cents: int
+
+
+class Site:
+    def __init__(self):
+        self.stack = contextlib.ExitStack()
+
+    def version(self):
+        return fencepost.__version__
+
+    def open(self, url, namespace, database):
+        self.engine = sa.create_engine(database)
+        self.stack.callback(self.engine.dispose)
+        client = Client.from_url(url, namespace=namespace, timeout=60, **DEFAULTS)
+        self.client = self.stack.enter_context(client)
+        self.leases, self.sent, self.source = [], [], None
+        self.gate = SqlGate(self.engine)
+        self.gate.create_tables()
+        outbox.create_tables(self.engine)
+
+        @client.cache("prices", beta=0).cached()
+        def price(product: int, region: str = "eu") -> Price:
+            return Price(self.source)
+
+        self.cached_price = price
+        self.drafts = client.cache("drafts", shards=2)
+        self.writer = self.drafts.behind(self._save, gate=self.gate)
+        self.queue = client.jobs("mail")
+
+        @self.queue.job(name="send", key=str, retries=1, backoff=Backoff(0.001, jitter=0))
+        def send(subject: str) -> None:
+            if subject == self.source:
+                raise OSError("no such mailbox")
+            self.sent.append(subject)
+
+        self.task = send
+
+    def close(self):
+        self.stack.close()
+
+    def price(self, product, source):
+        self.source = source
+        return self.cached_price(product).cents
+
+    def invalidate(self, product):
+        self.cached_price.invalidate(product)
+
+    def clear(self):
+        self.cached_price.clear()
+
+    def _save(self, batch):
+        with self.engine.begin() as connection:
+            for entry in self.gate.admit(connection, batch):
+                statement = "INSERT OR REPLACE INTO drafts VALUES (?, ?)"
+                connection.exec_driver_sql(statement, (entry.key, entry.value))
+
+    def write(self, key, text):
+        self.writer.set(key, text)
+
+    def read(self, key):
+        return self.drafts.get(key, lambda: None)
+
+    def drain(self):
+        self.writer.drain(60)
+
+    def send(self, subject):
+        self.task.send(subject)
+
+    def add_to_outbox(self, subject):
+        with self.engine.begin() as connection:
+            outbox.add(connection, self.task, subject)
+
+    def work(self, failing=None):
+        """Deliver and run what is due, and return the subjects of all mails of this process."""
+        self.source = failing
+        outbox.Relay(self.client, self.engine).once()
+        self.queue.worker().run(burst=True)
+        return self.sent
+
+    def dead(self):
+        return [job.reason for job in self.queue.dead.list()]
+
+    def replay(self):
+        for job in self.queue.dead.list():
+            self.queue.dead.replay(job.id)
+
+    def acquire(self, kind):
+        """Return the fencing token, or None if the lock or semaphore is taken."""
+        options = {"permits": 2} if kind == "semaphore" else {}
+        lease = getattr(self.client, kind)(kind, **options).try_acquire()
+        if lease is None:
+            return None
+        self.leases.append(lease)
+        return lease.fence
+
+    def release(self):
+        self.leases.pop().release()
+
+
+if __name__ == "__main__":
+    answer_calls(Site())

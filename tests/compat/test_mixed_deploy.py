@@ -1,0 +1,140 @@
+"""The last release and this source share a server and a database. Likes have ``test_mixed_likes.py``."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+import fencepost
+from compat.processes import started
+from support.releases import PREVIOUS_VERSION
+from support.until import until_sync
+
+DIRECTIONS = {"deploy": ("old", "new"), "rollback": ("new", "old")}
+MODELS = """
+from django.db import models
+from fencepost.integrations.django.fields import LikeCountField
+
+class Post(models.Model):
+    like_count = LikeCountField()
+
+class Like(models.Model):
+    post = models.ForeignKey(Post, models.CASCADE)
+    user = models.IntegerField()
+
+    class Meta:
+        unique_together = [("post", "user")]
+"""
+TASKS = """
+import django
+task = __import__("django.tasks" if django.VERSION >= (6, 0) else "django_tasks", fromlist=["task"]).task
+
+@task
+def double(number):
+    return 2 * number
+"""
+
+
+@pytest.fixture(scope="module")
+def processes():
+    with started("compat.site_features") as processes:
+        assert processes.old.version() == PREVIOUS_VERSION
+        assert processes.new.version() == fencepost.__version__
+        yield processes
+
+
+@pytest.fixture
+def database(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "site.db")) as connection:
+        connection.execute("CREATE TABLE drafts (name TEXT PRIMARY KEY, body TEXT)")
+        yield connection
+
+
+@pytest.fixture(params=DIRECTIONS)
+def pair(request, processes, server_url, namespace, database, tmp_path):
+    pair = [getattr(processes, name) for name in DIRECTIONS[request.param]]
+    for process in pair:
+        process.open(server_url, namespace, f"sqlite:///{tmp_path}/site.db")
+    yield pair
+    for process in pair:
+        process.close()
+
+
+def test_cached_function_shares_its_entries_and_invalidations(pair):
+    first, second = pair
+    assert first.price(7, source=100) == 100
+    assert second.price(7, source=200) == 100
+    second.invalidate(7)
+    assert first.price(7, source=300) == 300
+    second.clear()
+    assert first.price(7, source=400) == 400
+
+
+def test_write_behind_saves_the_last_value_of_either_release(pair, database):
+    first, second = pair
+    first.write("a", "first")
+    first.write("b", "first")
+    assert second.read("a") == "first"
+    second.write("b", "second")
+    second.drain()
+    assert dict(database.execute("SELECT * FROM drafts")) == {"a": "first", "b": "second"}
+
+
+def test_each_job_runs_once_in_the_other_release(pair):
+    first, second = pair
+    first.send("direct")
+    second.send("direct")  # Its key is taken.
+    first.add_to_outbox("outbox")
+    assert sorted(second.work()) == ["direct", "outbox"]
+    assert first.work() == []
+
+
+def test_dead_job_is_replayed_by_the_other_release(pair):
+    first, second = pair
+    second.send("bounces")
+    until_sync(lambda: first.work(failing="bounces") or second.dead())
+    assert "no such mailbox" in second.dead()[0]
+    second.replay()
+    assert second.work() == ["bounces"]
+
+
+def test_lock_excludes_the_other_release_and_tokens_increase(pair):
+    first, second = pair
+    token = first.acquire("lock")
+    assert second.acquire("lock") is None
+    first.release()
+    assert second.acquire("lock") > token
+    assert first.acquire("lock") is None
+
+
+def test_semaphore_counts_the_holders_of_both_releases(pair):
+    first, second = pair
+    assert first.acquire("semaphore") < second.acquire("semaphore")
+    assert first.acquire("semaphore") is None
+    second.release()
+    assert first.acquire("semaphore")
+
+
+def test_django_project_shares_its_cache_likes_and_tasks(server_url, namespace, tmp_path):
+    (tmp_path / "blog").mkdir()
+    for name, source in {"__init__": "", "models": MODELS, "tasks": TASKS}.items():
+        (tmp_path / "blog" / f"{name}.py").write_text(source)
+    with started("compat.site_django") as processes:
+        old, new = processes.old, processes.new
+        for process in (old, new):
+            process.open(server_url, namespace, str(tmp_path))
+        for first, second in ((old, new), (new, old)):
+            first.cache("set", "session:1", {"user": 7})
+            assert second.cache("get", "session:1") == {"user": 7}
+            second.cache("delete_pattern", "session:*")
+            assert first.cache("get", "session:1") is None
+
+            assert (first.like(1), second.like(2)) == (1, 2)
+            assert second.saved_likes() == [2, [1, 2]]
+            first.delete_like(1)
+            second.delete_like(2)
+            assert first.saved_likes() == [0, []]
+
+            result_id = first.enqueue(21)
+            second.work()
+            assert first.result(result_id) == 42
