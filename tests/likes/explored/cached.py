@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Sequence, Set
 from typing import Any
 
 from fencepost._core.keys import LikeShard
@@ -44,8 +44,8 @@ def hash_commands(key: str, *fields: Any) -> list[Sequence[Any]]:
 
 
 def has_count(view: View, keys: LikeShard, item: str) -> bool:
-    """Return whether the item has a count in either format, at any epoch."""
-    return keys.head(item) in view.keys or "#n" in view.value(keys.old_head(item), {})
+    """Return whether the item has a count at any epoch."""
+    return keys.head(item) in view.keys
 
 
 def buckets(view: View, keys: LikeShard) -> dict[str, list[str]]:
@@ -62,11 +62,7 @@ def contradiction(
         state = token.partition(f"={epoch}:")[2]
         if state and field not in journal and int(state) != (int(field[1:]) in likers):
             return f"has the loaded state {field}={state}"
-    wrong = [
-        *in_head(view, keys, item, epoch, likers),
-        *_in_old_hash(old.value if (old := _old_hash(view, keys, item)) else {}, epoch, likers),
-    ]
-    return wrong[0] if wrong else None
+    return next(in_head(view, keys, item, epoch, likers), None)
 
 
 def in_head(view: View, keys: LikeShard, item: str, epoch: str, likers: Set[int]) -> Iterator[str]:
@@ -86,42 +82,10 @@ def in_head(view: View, keys: LikeShard, item: str, epoch: str, likers: Set[int]
             yield f"has {ids} in bucket {number} of mask {mask}"
 
 
-def _old_hash(view: View, keys: LikeShard, item: str) -> Any:
-    """Return the item's hash, unless the journal has format 2.
-
-    A late fill of release 0.4.0 can stamp the hash with an epoch of format 2. That release cannot
-    open such an epoch, so no process reads the hash.
-    """
-    in_use = view.value(keys.epoch_record, {}).get("v") != "2"
-    return view.keys.get(keys.old_head(item)) if in_use else None
-
-
-def _in_old_hash(fields: Mapping[str, str], epoch: str, likers: Set[int]) -> Iterator[str]:
-    """Interpret the hash of format 1 as release 0.4.0 does."""
-    if fields.get("#e") not in (epoch, f"{epoch}p") or "#gone" in fields:
-        return
-    if fields.get("#n") != str(len(likers)):
-        yield f"has a count of {fields.get('#n')} in its hash"
-    full = fields.get("#full", "")
-    packed = range(int(full.split()[1]) if full.startswith("packed ") else 0)
-    states = {int(user): True for number in packed for user in fields[f"#{number}"].split()}
-    states |= {int(name[1:]): state == "1" for name, state in fields.items() if name[0] == "u"}
-    for user in states.keys() | (likers if packed or full == "1" else set()):
-        if states.get(user, False) != (user in likers):
-            yield f"has {user}={states.get(user)} in its hash"
-
-
 def wrong_lifetime(view: View, keys: LikeShard, item: str) -> str | None:
     """Describe a key that must expire and cannot, or the reverse."""
     for key in (keys.head(item), keys.tokens(item), keys.log(item), *buckets(view, keys)):
         if key in view.keys and not view.keys[key].volatile:
             return f"{key} never expires"
-    journal, old = view.keys.get(keys.journal(item)), _old_hash(view, keys, item)
-    if journal is not None and journal.volatile:
-        return "the journal can expire"
-    record = view.value(keys.epoch_record, {})
-    if old is None or "#n" not in old.value or old.value["#e"].rstrip("p") != record.get("e"):
-        return None
-    if old.volatile == (journal is not None):
-        return "a dirty hash can expire" if old.volatile else "a clean hash never expires"
-    return None
+    journal = view.keys.get(keys.journal(item))
+    return "the journal can expire" if journal is not None and journal.volatile else None

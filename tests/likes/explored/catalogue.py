@@ -1,6 +1,6 @@
 """All scenarios. Importing their modules registers them."""
 
-from likes.explored import damage, inline, popular, reactions, scenarios, uncached, upgrade
+from likes.explored import damage, inline, popular, reactions, scenarios, uncached
 from likes.explored.world import CASES, SCENARIOS
 
 __all__ = [
@@ -12,5 +12,4 @@ __all__ = [
     "reactions",
     "scenarios",
     "uncached",
-    "upgrade",
 ]

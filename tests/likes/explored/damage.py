@@ -25,11 +25,12 @@ from fencepost.testing import (
     flush_all,
     tick,
 )
-from fencepost.testing.models.likes import ItemRow, ModelLikes
+from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow
 from fencepost.testing.models.loads import read_through
 from likes.explored import cached
 from likes.explored.world import (
     EPOCH,
+    FENCE,
     IDENTITY,
     LIKE,
     SCOPE,
@@ -113,7 +114,7 @@ def drain_dies(**options: Any) -> Scenario:
     return with_invariant(scenario, check, found, begin=begun, delete=deleted)
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def deleted_in_sql(**options: Any) -> Scenario:
     """An item is deleted directly in SQL. No like succeeds once a flush has noticed."""
     w, stage = LikesWorld(**options), Cell("")
@@ -134,7 +135,7 @@ def deleted_in_sql(**options: Any) -> Scenario:
     return with_invariant(scenario, None, stage, commit=committed, ack=acked, set=liked)
 
 
-@explored("cold", deep="format1")
+@explored("cold")
 def created_late(**options: Any) -> Scenario:
     """An item is created during a load that missed it. Its changes must survive."""
     w = LikesWorld(**{"items": {}, **options})
@@ -154,7 +155,7 @@ def created_late(**options: Any) -> Scenario:
     return with_invariant(scenario, check)
 
 
-@explored("cold format1")
+@explored("cold")
 def unknown_item(**options: Any) -> Scenario:
     """A like and a load of an item that does not exist leave no keys behind."""
     w = LikesWorld(**{"items": {}, **options})
@@ -164,15 +165,37 @@ def unknown_item(**options: Any) -> Scenario:
     return scenario
 
 
-@explored(deep="cold format1")
+@explored(deep="cold")
 def older_head(**options: Any) -> Scenario:
     """A head, its bucket and a user's state are left from an earlier epoch."""
     w = LikesWorld(**options)
     setup = cached.commands(w.keys, "1", w.epoch - 1, (2, 3), 1)
-    setup += cached.hash_commands(w.keys.old_head("1"), "#e", w.epoch - 1, "#n", 2, "u3", 1)
     setup += cached.hash_commands(w.keys.tokens("1"), "u1", f"t={w.epoch - 1}:0")
     changes = w.merged((1, UNLIKE), (2, LIKE))
     return w.scenario(setup=setup, t=changes, e=w.lookup(3), d=w.page(2))
+
+
+@explored(deep="cold")
+def earlier_format(**options: Any) -> Scenario:
+    """Two processes open a shard that has an unlike pending in format 1. The unlike is saved."""
+    w = LikesWorld(rounds=5, **options)
+    w.known = None
+    w.store.state = w.store.state._replace(shards=((SCOPE, ShardRow(1, FENCE)),))
+    w.truth.state = w.truth.state._replace(likes=frozenset())
+    setup = [
+        ("HSET", w.keys.epoch_record, "e", 1, "f", FENCE, "s", 1, "id", IDENTITY, "v", 1),
+        ("HSET", w.keys.journal("1"), "u1", "0:1.1"),
+        *(("ZADD", key, 1, "1") for key in (w.keys.due, w.keys.since)),
+    ]
+
+    def final(view: View) -> str | None:
+        record = view.value(w.keys.epoch_record)
+        converted = record["v"] == "2" and int(record["e"]) >= EPOCH
+        return None if converted else f"the shard was not converted: {record}"
+
+    scenario = w.scenario(setup=setup, s=w.sets((1, 2, LIKE)), f=w.flush())
+    scenario.final = final
+    return scenario
 
 
 @explored("warm")
@@ -187,23 +210,6 @@ def late_acknowledgement(**options: Any) -> Scenario:
 
     actors = {"s": w.sets((1, 1, UNLIKE), (1, 1, LIKE)), "f": w.flush()}
     return with_invariant(w.scenario({"x": delete(w.keys.epoch_record)}, **actors), check)
-
-
-@explored("format1")
-def old_hash_reaches_max_age(**options: Any) -> Scenario:
-    """A busy item shows direct SQL changes after ``max_age`` at the latest."""
-    w = LikesWorld(**{"items": {1: (1, 9)}, "ttl": 60, "max_age": 900, **options})
-    setup = cached.hash_commands(w.keys.old_head("1"), "#e", 1, "#n", 1, "#born", 1)
-    w.truth.state = w.truth.state._replace(outside=True)
-
-    def check(view: View) -> str | None:
-        clean = acked.state and w.keys.journal("1") not in view.keys
-        kept = view.value(w.keys.old_head("1"), {}).get("#born") == "1"
-        return "a flush kept a hash that is too old" if clean and kept else None
-
-    acked = Cell(False)
-    scenario = w.scenario(setup=setup, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)), f=w.flush(2))
-    return with_invariant(scenario, check, acked, ack=lambda *_: acked.set(True))
 
 
 @explored("large")
@@ -257,7 +263,7 @@ def more_than_a_batch(**options: Any) -> Scenario:
     return scenario
 
 
-@explored(deep="cold format1")
+@explored(deep="cold")
 def another_server(**options: Any) -> Scenario:
     """A proxy hides a failover. The next cold like or flush must detect it."""
     w = LikesWorld(**options)

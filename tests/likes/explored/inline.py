@@ -1,25 +1,12 @@
-"""Scenarios with an item whose likers are in its head, also beside the scripts of release 0.8.0."""
+"""Scenarios with an item whose likers are in its head."""
 
 from __future__ import annotations
 
-import copy
-from dataclasses import replace
 from typing import Any
 
-from fencepost.likes.scripts import SCRIPTS
 from fencepost.testing import Scenario, View, expiry
 from likes.explored import cached
-from likes.explored.earlier_release import script_source
 from likes.explored.world import LIKE, UNLIKE, LikesWorld, explored, with_invariant
-
-
-def of_release_0_8(w: LikesWorld) -> LikesWorld:
-    """Return the same world, whose actors run that release's scripts. Their arguments are the same."""
-    names = ("set", "begin", "fill", "watch", "store", "invalidate", "inspect")
-    scripts = {n: getattr(SCRIPTS, n).with_text(script_source(n, "0.8.0")) for n in names}
-    old = copy.copy(w)
-    old.shard = replace(w.shard, scripts=replace(SCRIPTS, **scripts))
-    return old
 
 
 @explored("inline")
@@ -66,32 +53,8 @@ def inline_bucket_outgrows_its_room(**options: Any) -> Scenario:
     return scenario
 
 
-@explored("inline")
-def likes_of_0_8_and_inline_likes(**options: Any) -> Scenario:
-    """Both releases change the same user's like."""
-    w = LikesWorld(keep_warm=True, **options)
-    old = of_release_0_8(w)
-    return w.scenario(o=old.sets((1, 1, UNLIKE)), s=w.sets((1, 1, LIKE)), f=w.flush())
-
-
-@explored(deep="inline cold warm")
-def likes_of_0_8_and_inline_load(**options: Any) -> Scenario:
-    """An unlike of the old release meets a load, a flush and a page of this one."""
-    w = LikesWorld(keep_warm=True, **options)
-    old = of_release_0_8(w)
-    return w.scenario(o=old.sets((1, 1, UNLIKE)), b=w.load(), f=w.flush(), d=w.page(1))
-
-
 @explored(deep="inline large")
-def load_of_0_8_and_inline_load(**options: Any) -> Scenario:
-    """Each release replaces the other's layout, while a user unlikes and a key expires."""
+def two_inline_loads(**options: Any) -> Scenario:
+    """Each load replaces the other's head, while a user unlikes and a key expires."""
     w = LikesWorld(keep_warm=True, **options)
-    old = of_release_0_8(w)
-    return w.scenario({"x": expiry()}, o=old.load(True), b=w.load(True), s=w.sets((1, 1, UNLIKE)))
-
-
-@explored(deep="inline")
-def invalidation_of_0_8_and_inline_load(**options: Any) -> Scenario:
-    """The old release inserts a row and invalidates the item during a load and a like."""
-    w = LikesWorld(keep_warm=True, **options)
-    return w.scenario(o=of_release_0_8(w).outside(0), b=w.load(), s=w.sets((1, 2, LIKE)))
+    return w.scenario({"x": expiry()}, o=w.load(True), b=w.load(True), s=w.sets((1, 1, UNLIKE)))

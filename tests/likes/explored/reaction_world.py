@@ -143,7 +143,7 @@ class ReactionWorld(LikesWorld):
         return work
 
     def on_set(self, name, call, answers):
-        for field, want, answer in zip(call.args[5::3], call.args[6::3], answers, strict=False):
+        for field, want, answer in zip(call.args[6::3], call.args[7::3], answers, strict=False):
             if isinstance(answer, Done | Same):
                 self.was_set(1, int(field[1:]), want.rstrip("?"), answer)
 

@@ -25,7 +25,7 @@ from likes.explored.world import (
 )
 
 
-@explored(deep="cold split format1")
+@explored(deep="cold split")
 def same_user(**options: Any) -> Scenario:
     """Two devices of one user."""
     w = LikesWorld(**options)
@@ -37,7 +37,7 @@ def same_user(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="cold split format1")
+@explored(deep="cold split")
 def two_users(**options: Any) -> Scenario:
     """Two users unlike an item, and one of them may be cached."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
@@ -46,14 +46,14 @@ def two_users(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="cold warm large format1")
+@explored(deep="cold warm large")
 def last_unlike(**options: Any) -> Scenario:
     """The last like is removed during a read, flushes and expiries."""
     w = LikesWorld(**options)
     return w.scenario({"x": expiry()}, s=w.sets((1, 1, UNLIKE)), d=w.status(1), f=w.flush(2))
 
 
-@explored(deep="cold warm format1")
+@explored(deep="cold warm")
 def back_and_forth(**options: Any) -> Scenario:
     """Unlike and like again between flushes."""
     w = LikesWorld(**options)
@@ -71,7 +71,7 @@ def two_loads(**options: Any) -> Scenario:
     )
 
 
-@explored("cold format1")
+@explored("cold")
 def cold_like_succeeds(**options: Any) -> Scenario:
     """Two cold likes share a token, so neither has to load twice."""
     w = LikesWorld(**{"rounds": 2, **options})
@@ -80,21 +80,21 @@ def cold_like_succeeds(**options: Any) -> Scenario:
     return scenario
 
 
-@explored("counted", deep="format1 cold")
+@explored("counted", deep="cold")
 def user_load_during_flush(**options: Any) -> Scenario:
     """One user's state is loaded while it is changed and flushed."""
     w = LikesWorld(**options)
     return w.scenario(s=w.sets((1, 1, UNLIKE)), t=w.sets((1, 1, LIKE)), f=w.flush(2))
 
 
-@explored(deep="cold format1 counted")
+@explored(deep="cold counted")
 def count_load_during_flush(**options: Any) -> Scenario:
     """The count is loaded while another caller loads and changes it, and any key may expire."""
     w = LikesWorld(**options)
     return w.scenario({"x": expiry()}, d=w.lookup(2), s=w.sets((1, 1, UNLIKE)), f=w.flush())
 
 
-@explored("cold", deep="counted format1")
+@explored("cold", deep="counted")
 def count_load_and_direct_write(**options: Any) -> Scenario:
     """A row is inserted directly during two loads, which share a token. One call is resent."""
     w = LikesWorld(**options)
@@ -102,7 +102,7 @@ def count_load_and_direct_write(**options: Any) -> Scenario:
     return w.scenario(faults=faults, d=w.lookup(9), e=w.lookup(2), o=w.outside(9))
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def two_flushers(**options: Any) -> Scenario:
     """Two flushers; each may pause anywhere and go on later."""
     w = LikesWorld(**options)
@@ -118,7 +118,7 @@ def flushers_part_by_part(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def flusher_dies(**options: Any) -> Scenario:
     """One of two flushers crashes at any step."""
     w = LikesWorld(**options)
@@ -131,7 +131,7 @@ def flusher_dies(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="cold warm format1")
+@explored(deep="cold warm")
 def lost_replies(**options: Any) -> Scenario:
     """Any request can fail, lose its reply or be resent. Callers retry."""
     w = LikesWorld(**options)
@@ -142,7 +142,7 @@ def lost_replies(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def lost_reply_and_reader(**options: Any) -> Scenario:
     """One fault anywhere, with a reader and an expiry between."""
     w = LikesWorld(**options)
@@ -158,7 +158,7 @@ def lost_reply_and_reader(**options: Any) -> Scenario:
 MAINTENANCE_SCRIPTS = frozenset(("forget", "invalidate", "unlink"))
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def lost_reply_of_forget(**options: Any) -> Scenario:
     """Dropping a deleted item fails and is retried."""
     w = LikesWorld(**options)
@@ -182,7 +182,7 @@ def lost_reply_of_invalidate(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold split format1")
+@explored(deep="warm cold split")
 def lost_reply_of_inspect(**options: Any) -> Scenario:
     """An audit runs during likes and a flush, and may fail and be retried."""
     w = LikesWorld(**options)
@@ -194,7 +194,7 @@ def lost_reply_of_inspect(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def lost_reply_of_due(**options: Any) -> Scenario:
     """Two flushers poll for due items, and one poll fails."""
     w = LikesWorld(**{"flush_delay": 0.001, **options})
@@ -207,14 +207,14 @@ def lost_reply_of_due(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def invalidated_and_forgotten(**options: Any) -> Scenario:
     """A direct SQL write, a deletion and a flush run concurrently."""
     w = LikesWorld(**options)
     return w.scenario(s=w.sets((1, 2, LIKE)), o=w.outside(9), f=w.flush(), k=w.forget())
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def several_items(**options: Any) -> Scenario:
     """Two items of one shard in one batch."""
     w = LikesWorld(**{"items": {1: (1,), 2: ()}, **options})
@@ -223,14 +223,14 @@ def several_items(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def restarts_empty(**options: Any) -> Scenario:
     """The server restarts without its data, an old flusher holds a claim."""
     w = LikesWorld(**options)
     return w.scenario({"x": restart_empty()}, s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def emptied(**options: Any) -> Scenario:
     """FLUSHALL runs at any point, and connections stay open."""
     w = LikesWorld(**options)
@@ -258,7 +258,7 @@ def first_opening(**options: Any) -> Scenario:
     return w.scenario(s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush())
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def epoch_record_lost(**options: Any) -> Scenario:
     """Only the epoch record is lost."""
     w = LikesWorld(**options)
@@ -275,7 +275,7 @@ def head_lost(**options: Any) -> Scenario:
     return w.scenario({"x": lost}, s=w.sets((1, 1, UNLIKE), (1, 1, LIKE)), f=w.flush())
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def fails_over(**options: Any) -> Scenario:
     """A replica that stopped at any earlier moment becomes the primary at any later one."""
     w = LikesWorld(**{"witness": True, **options})
@@ -289,7 +289,7 @@ def fails_over_unseen(**options: Any) -> Scenario:
     return w.scenario({"x": failover(hidden=True)}, d=w.status(1), e=w.status(2), f=w.flush())
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def deleted(**options: Any) -> Scenario:
     """The application deletes the item while it is liked, read and flushed."""
     w = LikesWorld(**options)
@@ -304,7 +304,7 @@ def deleted(**options: Any) -> Scenario:
     return with_invariant(scenario, check)
 
 
-@explored(deep="cold warm format1")
+@explored(deep="cold warm")
 def forgotten(**options: Any) -> Scenario:
     """The application calls ``forget_item``."""
     w = LikesWorld(**options)
@@ -313,7 +313,7 @@ def forgotten(**options: Any) -> Scenario:
     )
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def delete_rejected(**options: Any) -> Scenario:
     """The database rejects the deletion of an item that has pending changes."""
     w = LikesWorld(**options)
@@ -322,7 +322,7 @@ def delete_rejected(**options: Any) -> Scenario:
     )
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def sql_fails_during_delete(**options: Any) -> Scenario:
     """Up to two SQL transactions fail or lose their reply while an item is deleted."""
     w = LikesWorld(**options)
@@ -330,14 +330,14 @@ def sql_fails_during_delete(**options: Any) -> Scenario:
     return w.scenario(faults=faults, s=w.sets((1, 2, LIKE)), f=w.flush(), k=w.forget())
 
 
-@explored(deep="counted cold format1")
+@explored(deep="counted cold")
 def batched_load(**options: Any) -> Scenario:
     """Two users share a load while one of them unlikes the item."""
     w = LikesWorld(**options)
     return w.scenario({"x": expiry()}, d=w.lookup(2, 1), s=w.sets((1, 1, UNLIKE)), f=w.flush())
 
 
-@explored(deep="cold warm format1")
+@explored(deep="cold warm")
 def written_in_sql(**options: Any) -> Scenario:
     """The application writes SQL directly and then invalidates the item."""
     w = LikesWorld(**options)
@@ -358,7 +358,7 @@ def opener_dies(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def parts_of_several_items(**options: Any) -> Scenario:
     """Two items, and transactions of one change each: a batch ends in the middle."""
     w = LikesWorld(**{"items": {1: (1,), 2: ()}, "batch_changes": 1, **options})
@@ -367,28 +367,28 @@ def parts_of_several_items(**options: Any) -> Scenario:
     )
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def committed(**options: Any) -> Scenario:
     """A committed like races with an unlike by the same user and with a flush."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario(c=w.commits(1, 2, LIKE), s=w.sets((1, 2, UNLIKE)), f=w.flush())
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def committed_twice(**options: Any) -> Scenario:
     """Two devices of one user send the same committed like."""
     w = LikesWorld(**options)
     return w.scenario(c=w.commits(1, 2, LIKE), d=w.commits(1, 2, LIKE), f=w.flush())
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def committed_and_emptied(**options: Any) -> Scenario:
     """FLUSHALL runs during a committed like."""
     w = LikesWorld(**options)
     return w.scenario({"x": flush_all()}, c=w.commits(1, 2, LIKE), f=w.flush())
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def committed_and_journal_lost(**options: Any) -> Scenario:
     """The journal is lost during a committed like."""
     w = LikesWorld(**options)
@@ -398,45 +398,45 @@ def committed_and_journal_lost(**options: Any) -> Scenario:
     return scenario
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def committed_and_failed_over(**options: Any) -> Scenario:
     """A failover to an older replica follows a committed like."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
     return w.scenario({"x": failover()}, s=w.sets((1, 2, UNLIKE)), c=w.commits(1, 2, LIKE))
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def shared_commit(**options: Any) -> Scenario:
     """A like that the shared committer handles races with an unlike and with a flush."""
     return committed(model=Grouping, **options)
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def shared_commit_twice(**options: Any) -> Scenario:
     """Two shared committers run at once, as they do after a turn has expired."""
     return committed_twice(model=Grouping, **options)
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def shared_commit_and_journal_lost(**options: Any) -> Scenario:
     """The journal is lost while a like waits for the shared committer."""
     return committed_and_journal_lost(model=Grouping, **options)
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def shared_commit_and_failed_over(**options: Any) -> Scenario:
     """A failover to an older replica happens while a like waits for the shared committer."""
     return committed_and_failed_over(model=Grouping, **options)
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def committed_refused_and_failed_over(**options: Any) -> Scenario:
     """SQL rejects one of two committed likes, and a failover happens."""
     w = LikesWorld(**{"model": RejectsUser3, **options})
     return w.scenario({"x": failover()}, c=w.commits(1, 2, LIKE), d=w.commits(1, 3, LIKE))
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def committed_with_a_rejected_row(**options: Any) -> Scenario:
     """SQL rejects one of two committed likes, possibly in another flusher's batch."""
     w = LikesWorld(**{"model": RejectsUser3, **options})
@@ -447,7 +447,7 @@ def committed_with_a_rejected_row(**options: Any) -> Scenario:
     return scenario
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def merged_call(**options: Any) -> Scenario:
     """A merged call with repeated users races with flushes and expiries."""
     w = LikesWorld(**options)
@@ -456,7 +456,7 @@ def merged_call(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def merged_call_and_single_call(**options: Any) -> Scenario:
     """A merged call that may change nothing races with another process."""
     w = LikesWorld(**{"items": {1: (1, 2)}, **options})
@@ -465,7 +465,7 @@ def merged_call_and_single_call(**options: Any) -> Scenario:
     )
 
 
-@explored("warm", deep="cold format1")
+@explored("warm", deep="cold")
 def merged_call_retried(**options: Any) -> Scenario:
     """A merged call fails, loses its reply or is resent, and is retried."""
     w = LikesWorld(**options)
@@ -474,7 +474,7 @@ def merged_call_retried(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="warm cold format1")
+@explored(deep="warm cold")
 def merged_call_and_epoch_record_lost(**options: Any) -> Scenario:
     """The epoch record is lost around a merged call."""
     w = LikesWorld(**options)
@@ -486,7 +486,7 @@ def merged_call_and_epoch_record_lost(**options: Any) -> Scenario:
     )
 
 
-@explored(deep="counted format1")
+@explored(deep="counted")
 def merged_call_of_uncached_users(**options: Any) -> Scenario:
     """A merged call finds the state of none of its users, or of only one."""
     w = LikesWorld(**options)

@@ -104,7 +104,7 @@ class World:
 
     def _on_set(self, name: str, call: Any, replies: Any) -> None:
         if isinstance(replies[0], Done):
-            user, liked = {call.args[5][1:]}, call.args[6] == "1"
+            user, liked = {call.args[6][1:]}, call.args[7] == "1"
             self.acknowledged.state = (
                 self.acknowledged.state | user if liked else self.acknowledged.state - user
             )

@@ -43,7 +43,7 @@ Likes = frozenset[tuple[int, int]]
 LIKE, UNLIKE = True, False
 SCOPE = "likes:n:000"
 IDENTITY = "a0:b0"
-EPOCH = ERA + 1  # The first epoch in format 2.
+EPOCH = ERA + 1  # A like cache's first epoch.
 FENCE = 20  # Not 0, so that a counter which restarts is detected.
 TINY = Sizes(page=1, bucket=3, piece=1)
 """Two or three likers take two buckets. Users 4 and 5 are in the first, and 1 to 3 in the second."""
@@ -55,7 +55,6 @@ STARTS = {
     "warm": "Each item has one bucket.",
     "inline": "Each item has its likers in its head.",
     "split": "Each item has two buckets, so a caller's first mask is wrong.",
-    "format1": "Nothing is cached, and the journal has format 1.",
 }
 SCENARIOS: dict[str, Callable[..., Scenario]] = {}
 CASES: list[tuple[str, str, bool]] = []
@@ -240,7 +239,7 @@ class LikesWorld:
         assert start in STARTS
         self.items = {1: (1,)} if items is None else dict(items)
         self.start = start
-        self.epoch, self.format = (1, "1") if start == "format1" else (EPOCH, "2")
+        self.epoch = EPOCH
         self.applied: Cell[Any] = Cell(())
         self.order_violation = Cell("")
         if witness:
@@ -267,7 +266,7 @@ class LikesWorld:
             masks=FixedMasks(by_item={"1": assumed_mask}),
         )
         self.recovery_shard = replace(self.shard, options=production_options)
-        self.known = ShardEpoch(str(self.epoch), IDENTITY, self.format) if opened else None
+        self.known = ShardEpoch(str(self.epoch), IDENTITY) if opened else None
         self.truth = Cell(
             Truth(frozenset((item, user) for item, users in self.items.items() for user in users))
         )
@@ -333,7 +332,7 @@ class LikesWorld:
         async def work(io: SimPort) -> None:
             await retried(tries, read_through, io, self.own(), "1", str(user))
 
-        return work if self.format == "2" else self.lookup(user, tries=tries)
+        return work
 
     async def read_page(
         self, io: SimPort, shard: Shard, user: int | None, *others: misses.Lookup
@@ -532,7 +531,7 @@ class LikesWorld:
             self.truth.state = truth.with_likes(truth.likes - gone, outside=True)
 
     def on_set(self, name: str, call: Any, answers: Any) -> None:
-        changes = zip(call.args[5::3], call.args[6::3], strict=True)
+        changes = zip(call.args[6::3], call.args[7::3], strict=True)
         for (user_field, want), answer in zip(changes, answers, strict=False):
             self.was_set(int(call.args[1]), int(user_field[1:]), want[0] == "1", answer)
 
@@ -683,7 +682,7 @@ class LikesWorld:
     def _setup(self) -> list[Sequence[Any]]:
         if self.known is None:
             return []
-        record = ("e", self.epoch, "f", FENCE, "s", 0, "id", IDENTITY, "v", self.format)
+        record = ("e", self.epoch, "f", FENCE, "s", 0, "id", IDENTITY, "v", "2")
         commands: list[Sequence[Any]] = [("HSET", self.keys.epoch_record, *record)]
         buckets = {"counted": 0, "large": 0, "warm": 1, "split": 2}.get(self.start)
         for item, likers in self.items.items() if buckets is not None else ():
