@@ -14,9 +14,9 @@ from rehearsal.deployment import SITES
 from rehearsal.intended import INTENDED
 from rehearsal.processes import CHECKOUT, ENV, PRELOADED, Release
 from rehearsal.runner import Setup, run_cases
-from rehearsal.scenario import DEFAULTS, SCENARIOS
+from rehearsal.scenario import SCENARIOS
 from support.fork_server import ForkServer
-from support.releases import ALL_RELEASES, PREVIOUS_RELEASE, ROOT
+from support.releases import PREVIOUS_RELEASE, ROOT
 from support.servers.postgres import PostgresProcess
 from support.uwsgi import has_matching_uwsgi
 
@@ -40,7 +40,6 @@ def parse_options():
     add("--new", type=commit, default=CHECKOUT, help="a commit (default: the checkout)")
     sites = [*SITES, *cpu.APIS]
     add("--site", nargs="+", choices=sites, default=sites, help="sites, or APIs for the CPU rounds")
-    add("--defaults", nargs="+", choices=DEFAULTS, default=DEFAULTS, help="defaults versions")
     names = [*GROUPS, *SCENARIOS, *cpu.WORKLOADS]
     add("--only", nargs="+", choices=names, default=GROUPS, metavar="NAME", help="%(choices)s")
     add(
@@ -60,7 +59,7 @@ def parse_options():
     if not options.file.exists() and any(options.output.glob("*")):
         parser.error(f"{options.output} holds other files; pass an empty folder as --output")
     if not selected_cases(options):
-        parser.error("none of these scenarios runs on these sites, defaults and releases")
+        parser.error("none of these scenarios runs on these sites")
     if "flask" in options.site and not (options.saved or has_matching_uwsgi()):
         parser.error(
             "the Flask site needs the Python that uWSGI embeds; try PYTHON=/usr/bin/python3"
@@ -68,42 +67,15 @@ def parse_options():
     return options
 
 
-def includes(release, version):
-    """Return whether a commit, or the checkout, is a recorded version or descends from it."""
-    descendant = "HEAD" if release == CHECKOUT else release
-    command = ["git", "merge-base", "--is-ancestor", ALL_RELEASES[version], descendant]
-    status = subprocess.run(command, cwd=ROOT).returncode
-    if status > 1:
-        raise subprocess.CalledProcessError(status, command)
-    return status == 0
-
-
-def too_new(options):
-    """Return the names of the selected scenarios that need a later release than one of the two."""
-    return [
-        name
-        for name, item in SCENARIOS.items()
-        if item.since and (name in options.only or item.group in options.only)
-        if not (includes(options.old, item.since) and includes(options.new, item.since))
-    ]
-
-
 def selected_cases(options):
-    left_out = too_new(options)
-    known = [
-        (name, item.group, item.sites, item.defaults)
-        for name, item in SCENARIOS.items()
-        if name not in left_out
-    ]
-    known += [(name, "cpu", cpu.APIS, DEFAULTS) for name in cpu.WORKLOADS]
+    known = [(name, item.group, item.sites) for name, item in SCENARIOS.items()]
+    known += [(name, "cpu", cpu.APIS) for name in cpu.WORKLOADS]
     return {
-        f"{name} {site}/{defaults}": []
-        for name, group, sites, versions in known
+        f"{name} {site}": []
+        for name, group, sites in known
         if name in options.only or group in options.only
         for site in sites
         if site in options.site
-        for defaults in versions
-        if defaults in options.defaults
     }
 
 
@@ -124,8 +96,6 @@ def rehearse(options):
         draft.replace(options.file)
 
     save()
-    for name in too_new(options):
-        print(f"{name} is left out, because it needs {SCENARIOS[name].since}", file=sys.stderr)
     # Ctrl-C exits at once. The fork server and the servers' reaper then end all other processes.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     fork_server = ForkServer(PRELOADED.split(), ENV)

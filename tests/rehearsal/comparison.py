@@ -1,6 +1,6 @@
 """Decides which observations differ, and prints the table.
 
-A case is named ``"scenario site/defaults"``. It has a list of runs, and each run is a pair of
+A case is named ``"scenario site"``. It has a list of runs, and each run is a pair of
 observations: those of the older release, and those of the newer one.
 """
 

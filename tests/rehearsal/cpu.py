@@ -38,7 +38,7 @@ def start(deployment, stack):
     console = stack.enter_context(Console("workloads", deployment.release, config))
     # A reply from another core costs more, so the scheduler's choice would favour one side.
     cores = sorted(os.sched_getaffinity(0))
-    core = cores[0] if deployment.defaults == "none" else cores[-1]
+    core = cores[0] if deployment.site == "sync" else cores[-1]
     for pid in (console.pid, deployment.servers.redis.pid):
         os.sched_setaffinity(pid, {core})
     console.require("migrate")

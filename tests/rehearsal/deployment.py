@@ -56,13 +56,11 @@ DJANGO_ON_ASGI = [
 ]
 
 
-def worker_commands(site, defaults):
+def worker_commands(site):
     if site == "django":
         yield ["-m", "django", "fencepost_worker", "--concurrency=3"]
     if site == "flask":
         yield ["-m", "fencepost", "jobs", "work", f"{FLASK}:queue", f"--relay={FLASK}:relay"]
-        if defaults in (None, "0.5"):  # Later versions have automatic flushers.
-            yield ["-m", "fencepost", "likes", "flush", f"--app={FLASK}:likes"]
 
 
 class Deployment:
@@ -74,9 +72,8 @@ class Deployment:
         settings: Additional ``CONFIG`` entries for the processes that start from now on.
     """
 
-    def __init__(self, site, defaults, release, previous, servers, folder, timeout):
+    def __init__(self, site, release, previous, servers, folder, timeout):
         self.site = site
-        self.defaults = defaults
         self.release = release
         self.previous = previous
         self.servers = servers
@@ -93,7 +90,7 @@ class Deployment:
         own = {
             "timeout": self.timeout,
             "folder": str(self.folder),
-            "defaults": release.defaults(self.defaults),
+            "defaults": release.defaults,
         }
         return self.servers.config | own | self.settings
 
@@ -117,11 +114,10 @@ class Deployment:
         """Start a set of processes, in addition to those that are running."""
         release = release or self.release
         config = self.config(release)
-        for command in worker_commands(self.site, config["defaults"]):
+        for command in worker_commands(self.site):
             self.processes.append(Process(command, release, config))
         command = DJANGO_ON_ASGI if config.get("asgi") else SITES[self.site]
         if self.site == "flask" and not config.get("call_at_import"):
-            # Without the hooks, releases before 0.8.1 lose jobs at random in every scenario.
             command = [*command, "--py-call-uwsgi-fork-hooks"]
         if self.site == "django" and "threads" in config:
             command = [*command, f"--threads={config['threads']}"]

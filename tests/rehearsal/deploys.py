@@ -53,7 +53,7 @@ def migration(run, waiter):
         run.fail("the migration is aborted")
 
 
-@scenario(defaults="newest")
+@scenario()
 def migration_under_traffic(run):
     """Likes are saved in the background, and a page shows an invalidated post with a pending like."""
     start_with_plain_likes(run)
@@ -66,7 +66,7 @@ def migration_under_traffic(run):
     like_and_read(run, user=3)
 
 
-@scenario(defaults="none")
+@scenario()
 def committed_like_during_a_migration(run):
     """The click ends after ``commit_wait``, which is half as long as the index build."""
     start_with_plain_likes(run)
@@ -76,7 +76,7 @@ def committed_like_during_a_migration(run):
     like_and_read(run, user=2)
 
 
-@scenario(defaults="none")
+@scenario()
 def deploy_without_ddl(run):
     """The site's role may not create tables, and each deploy upgrades them with that role."""
     deployment = run.deployment
@@ -94,7 +94,7 @@ def deploy_without_ddl(run):
     run.call("order", run.post)
 
 
-@scenario(defaults="newest", since="0.11.1")
+@scenario()
 def deploy_with_votes(run):
     """Both releases take votes, and each switches the votes that the other has taken."""
     deployment = run.deployment

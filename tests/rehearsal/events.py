@@ -272,7 +272,7 @@ def network_goes_silent(run):
         proxy.refusal = "error"
 
 
-@scenario(defaults="none")
+@scenario()
 def redis_restarts_empty(run):
     with outage(run) as visit_once:
         run.servers.redis.stop()
@@ -280,7 +280,7 @@ def redis_restarts_empty(run):
         run.servers.redis.restart(empty=True)
 
 
-@scenario(defaults="newest", since="0.11.1")
+@scenario()
 def votes_on_an_empty_redis(run):
     """Redis returns without its data, first for the running processes and then for a new one."""
     run.restart_with_votes()

@@ -53,7 +53,7 @@ def editing(run):
     run.call("title", run.post, expect="Saved")
 
 
-@scenario("django", since="0.11.1")
+@scenario("django")
 def view_fails_after_its_calls(run):
     """A view likes a post and writes through a cache in a transaction. The second one rolls back."""
     run.call("rename_and_like", run.post, "Saved", 1, True)
@@ -63,7 +63,7 @@ def view_fails_after_its_calls(run):
     run.call("page", [run.post], 2, expect=[[2, True]])
 
 
-@scenario("flask", defaults="newest", since="1.1.0")
+@scenario("flask")
 def session_commits_after_a_write(run):
     """The second view catches an SQL error, so PostgreSQL answers its commit with a rollback."""
     run.call("rename_through_cache", run.post, "Saved", False)
@@ -72,7 +72,7 @@ def session_commits_after_a_write(run):
     run.call("title", run.post, expect="Saved")
 
 
-@scenario("flask", defaults="newest", since="1.1.0")
+@scenario("flask")
 def listener_opens_a_second_session(run):
     run.call("rename_with_history", run.post, "Saved", True)
     run.call("title", run.post, expect="Saved")
@@ -80,12 +80,12 @@ def listener_opens_a_second_session(run):
     run.call("title", run.post, expect="Saved")
 
 
-@scenario("flask", defaults="newest")
+@scenario("flask")
 def row_for_a_public_schema(run):
     run.call("rename_with_row", run.post, "Saved", expect={"title": "Saved"})
 
 
-@scenario("fastapi", defaults="newest")
+@scenario("fastapi")
 def lock_above_a_timer(run):
     concurrently(lambda _: run.call("append_under_timed_lock", run.post, expect=None), range(3))
     run.call("title", run.post, expect=f"Post {run.post}!!!")
@@ -114,7 +114,7 @@ def concurrent_misses(run):
     concurrently(lambda _: run.call("report", run.post), range(8))
 
 
-@scenario("django", "fastapi", defaults="newest")
+@scenario("django", "fastapi")
 def slow_report(run):
     """A report takes 12 s to build, and twenty requests miss it together."""
     run.servers.redis_proxy.limit = 4 * MAX_CONNECTIONS  # Each thread may use a connection.
@@ -147,7 +147,7 @@ def unrelated_clear(run):
     run.call("ranking", run.post)
 
 
-@scenario("flask", "fastapi", defaults="newest", since="1.0.0")
+@scenario("flask", "fastapi")
 def nested_functions(run):
     """A cached offer calls a cached price of the same cache."""
 
@@ -173,7 +173,7 @@ def nested_functions(run):
         run.observed[f"round trips: Redis per {name}"] = min(values)
 
 
-@scenario("flask", "fastapi", defaults="newest", since="1.0.0")
+@scenario("flask", "fastapi")
 def import_clears_nested_functions(run):
     """An import changes all prices and calls ``clear()``, while a visitor reads the offers."""
     run.call("offers", run.posts, expect=["0 EUR"] * len(run.posts))
@@ -204,7 +204,7 @@ def refresh(run, name, post, *arguments, stale):
     )
 
 
-@scenario("django", defaults="newest", since="1.0.0")
+@scenario("django")
 def translated_page(run):
     """A page depends on the active language and time zone, and is refreshed in the background."""
     visitors = {("de", "Europe/Berlin"): "Montag 13:00", ("fr", "America/Cayenne"): "lundi 09:00"}
@@ -215,7 +215,7 @@ def translated_page(run):
         run.call("event", post, *visitor, expect=f"Edited: {opening}")
 
 
-@scenario("django", defaults="newest", since="1.0.0")
+@scenario("django")
 def pooled_asgi_site(run):
     """Async views use Django's connection pool, and so do the refreshes of their async loader."""
     run.restart(asgi=True, pool_size=2)
@@ -231,7 +231,7 @@ def pooled_asgi_site(run):
     run.call("title", run.post, expect="Edited")
 
 
-@scenario("django", defaults="newest", since="1.0.0")
+@scenario("django")
 def sync_middleware_on_asgi(run):
     """An async loader queries after its request has ended, behind one sync-only middleware."""
     run.restart(asgi=True, sync_middleware=True)
@@ -240,7 +240,7 @@ def sync_middleware_on_asgi(run):
     refresh(run, "stock", run.post, stale=f"Post {run.post}")
 
 
-@scenario("django", defaults="newest")
+@scenario("django")
 def tenants_on_asgi(run):
     """An async view caches a page, and ``KEY_FUNCTION`` reads the tenant of the connection."""
     run.restart(asgi=True, tenants=True)
@@ -255,7 +255,7 @@ def one_key_in_each_row(run):
         run.call("delete_exchange_rate", run.post)
 
 
-@scenario("django", "flask", defaults="newest")
+@scenario("django", "flask")
 def edit_during_a_page(run):
     """A view with arguments as text reads a row, and then looks it up for each of 20 comments."""
     started = time.monotonic()
@@ -313,7 +313,7 @@ def likes_through_the_orm(run):
     run.call("page", [run.post], 1, expect=[[1, True]])
 
 
-@scenario("flask", defaults="none", since="0.11.1")
+@scenario("flask")
 def own_like_view(run):
     """The site's view writes the likes, and the likes of posts and answers share a table."""
     run.restart(own_like_view=True)
@@ -324,7 +324,7 @@ def own_like_view(run):
     run.call("heart_count", run.post, expect=1)
 
 
-@scenario(defaults="newest", since="0.11.1")
+@scenario()
 def voting(run):
     """A vote is a boolean in Django and text in Flask. In FastAPI, 0 means up."""
     run.restart_with_votes()
@@ -343,7 +343,7 @@ def voting(run):
     run.attempt("vote", 999_999, 1, "up")
 
 
-@scenario("django", defaults="none", since="0.11.1")
+@scenario("django")
 def moderator_deletes_an_emoji(run):
     """An emoji is a row, and its deletion cascades to the reactions."""
     run.restart_with_votes()
@@ -354,7 +354,7 @@ def moderator_deletes_an_emoji(run):
     run.call("emoji_counts", run.post, expect={"1": 1})
 
 
-@scenario("flask", defaults="none", since="0.11.1")
+@scenario("flask")
 def emoji_on_a_utf8_connection(run):
     """A script reaches MariaDB with ``charset=utf8``, which cannot carry one user's emoji."""
     with (
@@ -466,7 +466,7 @@ def console_with_older_code(run):
             run.settle()
 
 
-@scenario("django", "flask", defaults="newest")
+@scenario("django", "flask")
 def console_with_a_read_only_role(run):
     """A report reads likes while the site takes more."""
     browse(run, users=1)
@@ -556,7 +556,7 @@ def mass_invalidation(run):
     run.wait_for_effect("feeds", run.post, timeout=120)
 
 
-@scenario("flask", defaults="newest")
+@scenario("flask")
 def stamp_in_each_request(run):
     for commits_first in (False, True, True, False):
         run.call("visit", run.post, commits_first, expect=[f"Post {run.post}"])

@@ -20,7 +20,6 @@ from support.releases import ROOT, release_tree
 CHECKOUT = "checkout"
 START_TIMEOUT = 180
 REQUEST_TIMEOUT = 60
-NEWEST_DEFAULTS = "from fencepost._core.defaults import VERSIONS; print(list(VERSIONS)[-1])"
 IGNORED_VARIABLES = ("FENCEPOST_", "PYTHON", "PG", "SENTRY_")
 ENV = {name: value for name, value in os.environ.items() if not name.startswith(IGNORED_VARIABLES)}
 #: Each process imports fencepost itself, because two releases share the fork server.
@@ -34,7 +33,6 @@ PRELOADED = """
 @dataclass(frozen=True)
 class Release:
     source: Path
-    newest_defaults: str
     fork_server: ForkServer
 
     @classmethod
@@ -43,12 +41,12 @@ class Release:
         tree = ROOT if commit == CHECKOUT else release_tree(commit)
         shutil.copytree(tree / "src", source, ignore=shutil.ignore_patterns("__pycache__"))
         subprocess.run([sys.executable, "-m", "compileall", "-q", source], check=True)
-        command = [sys.executable, "-c", NEWEST_DEFAULTS]
-        newest = subprocess.check_output(command, env=ENV | {"PYTHONPATH": str(source)}, text=True)
-        return cls(source, newest.strip(), fork_server)
+        return cls(source, fork_server)
 
-    def defaults(self, choice):
-        return self.newest_defaults if choice == "newest" else None
+    @property
+    def defaults(self):
+        """The argument that the release's manual passes to a client."""
+        return {"defaults": "1.0"} if (self.source / "fencepost/_core/defaults.py").exists() else {}
 
 
 class Process:

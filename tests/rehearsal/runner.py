@@ -93,9 +93,9 @@ class Series(multiprocessing.get_context("fork").Process):
     In a single process, the proxies of all sites would wait for each other's turn with the GIL.
     """
 
-    def __init__(self, variant, group, names, setup):
+    def __init__(self, site, group, names, setup):
         super().__init__(daemon=True)
-        self._variant = variant
+        self._site = site
         self._group = group
         self._runs = {name: [] for name in names}
         self._setup = setup
@@ -114,13 +114,12 @@ class Series(multiprocessing.get_context("fork").Process):
             run_once(names)
 
     def _is_due(self, name):
-        case = f"{name} {self._variant}"
+        case = f"{name} {self._site}"
         return needs_another_run(case, self._runs[name], self._setup.intended, self._setup.max_runs)
 
     @contextlib.contextmanager
     def _deployments(self):
-        site, defaults = self._variant.split("/")
-        folder = self._setup.logs / f"{site}-{defaults}-{self._group}-{next(self._numbers)}"
+        folder = self._setup.logs / f"{self._site}-{self._group}-{next(self._numbers)}"
         releases = self._setup.releases
         timeout = CLIENT_TIMEOUTS[self._group]
         with contextlib.ExitStack() as stack:
@@ -128,7 +127,7 @@ class Series(multiprocessing.get_context("fork").Process):
             for side, release in zip(("old", "new"), releases, strict=True):
                 servers = Servers(self._setup.postgres, stack)
                 deployment = Deployment(
-                    site, defaults, release, releases[0], servers, folder / side, timeout
+                    self._site, release, releases[0], servers, folder / side, timeout
                 )
                 stack.callback(deployment.kill)
                 deployments.append(deployment)
@@ -151,7 +150,7 @@ class Series(multiprocessing.get_context("fork").Process):
 
     def _record(self, name, observations, deployments):
         self._runs[name].append(observations)
-        self._sender.send((f"{name} {self._variant}", observations))
+        self._sender.send((f"{name} {self._site}", observations))
         logs = deployments[0].folder.parent.name
         sys.stderr.write(f"{time.strftime('%X')} {logs}: {name}, run {len(self._runs[name])}\n")
 
@@ -165,8 +164,8 @@ def run_cases(cases, setup, jobs):
     """Yield each run with its case. A case whose process crashes yields no further runs."""
     groups = defaultdict(list)
     for case in cases:
-        name, variant = case.split()
-        groups[variant, SCENARIOS[name].group if name in SCENARIOS else "cpu"].append(name)
+        name, site = case.split()
+        groups[site, SCENARIOS[name].group if name in SCENARIOS else "cpu"].append(name)
     sites = [Series(*key, names, setup) for key, names in groups.items() if key[1] != "cpu"]
     workloads = [Series(*key, names, setup) for key, names in groups.items() if key[1] == "cpu"]
     yield from run_together(sites, jobs)

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from rehearsal.comparison import has_failed
 from rehearsal.deployment import SITES
 
-DEFAULTS = ("none", "newest")
 POSTS = 20
 WAIT_TIMEOUT = 40
 ANY = object()
@@ -37,19 +36,11 @@ class Scenario:
     play: Callable
     group: str
     sites: tuple
-    defaults: tuple
-    since: str | None
     posts: list
 
 
-def scenario(*sites, defaults=None, since=None):
-    """Register a function of a ``Run`` for some sites, or for all of them.
-
-    Args:
-        defaults: "none" or "newest", if one defaults version is enough.
-        since: The first version in ``ALL_RELEASES`` that has the scenario's features. A comparison
-            with an earlier commit leaves the scenario out.
-    """
+def scenario(*sites):
+    """Register a function of a ``Run`` for some sites, or for all of them."""
 
     def register(function):
         first = 100 * (len(SCENARIOS) + 1)
@@ -59,8 +50,6 @@ def scenario(*sites, defaults=None, since=None):
             play=function,
             group=group,
             sites=sites or tuple(SITES),
-            defaults=(defaults,) if defaults else DEFAULTS,
-            since=since,
             posts=posts,
         )
         return function

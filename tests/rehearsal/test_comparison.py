@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal.comparison import NOT_RUN, Intended, needs_another_run, report
 
-CASE = "browsing flask/none"
+CASE = "browsing flask"
 MAIL = "effects: mail"
 FAILURE = "failure: like answers 503"
 ONE_MAIL = {MAIL: [1]}
@@ -107,4 +107,4 @@ def test_entry_bounds_a_measurement():
 def test_table_shows_both_values_and_the_reason():
     text, _ = report({CASE: runs_of(MAIL, ([2], [1]))}, [EVERYTHING], ("old", "new"))
     assert EVERYTHING.reason in text
-    assert "browsing effects: mail [2] [1] 1/1 flask/none" in " ".join(text.split())
+    assert "browsing effects: mail [2] [1] 1/1 flask" in " ".join(text.split())

@@ -35,9 +35,7 @@ store = SqlLikes(
     multiple=True,
 )
 store.create_tables()
-client = Client.from_url(
-    CONFIG["redis"], namespace="chat", defaults=CONFIG["defaults"], timeout=TIMEOUT
-)
+client = Client.from_url(CONFIG["redis"], namespace="chat", timeout=TIMEOUT, **CONFIG["defaults"])
 reactions = client.reactions("chat", store=store, options=LikeOptions(shards=SHARDS))
 
 

@@ -41,7 +41,7 @@ engine = create_async_engine(tables.database_url("asyncpg"), **tables.POOL)
 if CONFIG.get("tenants"):
     sa.event.listen(engine.sync_engine, "begin", tables.choose_tenant)
 
-client = AsyncClient.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT)
+client = AsyncClient.from_url(CONFIG["redis"], timeout=TIMEOUT, **CONFIG["defaults"])
 cache = client.cache("posts", ttl=1800)
 catalog = client.cache("catalog", ttl=1800)
 store = AsyncSqlLikes(engine, **tables.like_store())
@@ -112,9 +112,7 @@ async def push_price(post: int, price: int) -> None:
 
 @queue.job()
 async def thumbnail(post: int) -> None:
-    async with AsyncClient.from_url(
-        CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT
-    ) as own:
+    async with AsyncClient.from_url(CONFIG["redis"], timeout=TIMEOUT, **CONFIG["defaults"]) as own:
         await own.cache("thumbnails").set(str(post), "image")
     call_service("thumbnail", post)
 

@@ -38,7 +38,7 @@ start_sentry(FlaskIntegration(), SqlalchemyIntegration())
 app = Flask("site")
 app.config["FENCEPOST_URL"] = CONFIG["redis"]
 app.config["FENCEPOST_OPTIONS"] = {"timeout": TIMEOUT}
-client = FlaskClient(namespace="site", defaults=CONFIG["defaults"])
+client = FlaskClient(namespace="site", **CONFIG["defaults"])
 client.init_app(app)
 
 engine = sa.create_engine(tables.database_url("psycopg"), **tables.POOL)
@@ -116,7 +116,7 @@ def push_price(post: int, price: int) -> None:
 
 @queue.job()
 def thumbnail(post: int) -> None:
-    with Client.from_url(CONFIG["redis"], defaults=CONFIG["defaults"], timeout=TIMEOUT) as own:
+    with Client.from_url(CONFIG["redis"], timeout=TIMEOUT, **CONFIG["defaults"]) as own:
         own.cache("thumbnails").set(str(post), "image")
     call_service("thumbnail", post)
 

@@ -49,8 +49,7 @@ FENCEPOST = {
         }
     },
 }
-if CONFIG["defaults"]:
-    FENCEPOST["DEFAULTS"] = CONFIG["defaults"]
+FENCEPOST |= {name.upper(): value for name, value in CONFIG["defaults"].items()}
 
 if size := CONFIG.get("pool_size"):
     pool = {"min_size": size, "timeout": 5}
