@@ -24,10 +24,6 @@ VALUES = {
     "concurrency": [None, 1, ConcurrencyLimit(1, key=lambda behaviour: behaviour)],
     "rate_limit": [None, RateLimit(2, per=600)],
     "ignore_fields": [(), "*"],
-    "hold_on_timeout": [False, True],
-    "wait_on_timeout": [False, True],
-    "fixed_deadline": [False, True],
-    "replace_retries": [False, True],
 }
 BEHAVIOURS = ("succeeds", "fails once", "fails three times")
 _FAILURES = dict(zip(BEHAVIOURS, (0, 1, 3), strict=True))

@@ -21,11 +21,6 @@ from integrations.django_project.like_site import on_every_database, on_sqlite
 pytestmark = pytest.mark.usefixtures("database")
 
 
-@pytest.fixture(autouse=True)
-def _without_retries(configure):
-    configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": {"retries": 0}}})
-
-
 def run(method, base=test.TestCase):
     """Run a function as the only test of a Django test class."""
     case = type("Case", (FencepostTestMixin, base), {"test": method})

@@ -2,7 +2,6 @@
 
 import pytest
 from django.conf import settings
-from support.defaults import NEWEST
 
 from fencepost import Refused
 from fencepost.integrations.django.tasks import backend, task_options
@@ -11,8 +10,6 @@ from fencepost.integrations.django.tasks.options import OwnOptions, declared
 from fencepost.testing import DueJobs
 from integrations.django_project.forum import tasks
 from support.option_pairs import BEHAVIOURS, covering_sets, expected_run
-
-pytestmark = pytest.mark.parametrize("defaults", [None, NEWEST])
 
 
 @pytest.fixture
@@ -30,13 +27,13 @@ def finished():
     declared.pop(tasks.send_mail.module_path, None)
 
 
-def run_and_check(options, defaults, finished):
+def run_and_check(options, finished):
     results = {behaviour: tasks.send_mail.enqueue(behaviour) for behaviour in BEHAVIOURS}
     if options.get("key"):
         tasks.send_mail.enqueue("succeeds")
     DueJobs(task_backends["default"].queue()).advance(days=1)
     for behaviour, result in results.items():
-        attempts, succeeds = expected_run(behaviour, options, 60 if defaults else 0)
+        attempts, succeeds = expected_run(behaviour, options, 60 if "retry_on" in options else 0)
         status = "SUCCESSFUL" if succeeds else "FAILED"
         assert (tasks.calls.count(behaviour), finished[result.id]) == (attempts, status)
         if options.get("result_ttl") != 0:
@@ -48,16 +45,16 @@ def run_and_check(options, defaults, finished):
 
 
 @pytest.mark.parametrize("options", covering_sets(OwnOptions.__optional_keys__))
-def test_options_of_a_task(options, defaults, finished):
+def test_options_of_a_task(options, finished):
     if options.get("unique") and not options.get("key"):
         with pytest.raises(Refused, match="key"):
             task_options(**options)
         options = {**options, "unique": None}
     task_options(**options)(tasks.send_mail)
-    run_and_check(options, defaults, finished)
+    run_and_check(options, finished)
 
 
 @pytest.mark.parametrize("options", covering_sets(backend._TASK_OPTIONS))
-def test_options_of_the_backend(configure, options, defaults, finished):
+def test_options_of_the_backend(configure, options, finished):
     configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}})
-    run_and_check(options, defaults, finished)
+    run_and_check(options, finished)

@@ -3,7 +3,6 @@
 import pytest
 from django.conf import settings
 from django.db import OperationalError, connections
-from support.defaults import original_defaults
 
 from fencepost import OutcomeUnknown, Unavailable
 from fencepost.integrations.django.tasks import runner
@@ -56,9 +55,13 @@ def wait_for_second_attempt(result):
 
 
 @pytest.mark.parametrize(
-    ("options", "expected"), [({"outage_wait": 3600}, "SUCCESSFUL"), ({}, "FAILED")]
+    ("options", "expected"),
+    [
+        ({}, "SUCCESSFUL"),
+        ({"retries": 0, "outage_wait": 3600}, "SUCCESSFUL"),
+        ({"retries": 0}, "FAILED"),
+    ],
 )
-@original_defaults  # Later versions retry a failed task.
 def test_tasks_wait_for_the_database(own_postgres, database, configure, options, expected):
     configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}})
     results = [
@@ -149,12 +152,3 @@ def test_wait_is_counted_from_the_start_of_the_current_outage():
     ]
     delays = [outage_delay(earlier, now, 600) for now in (1002, 1040, 1599, 1600)]
     assert delays == [1, 10, 30, None]
-
-
-@pytest.mark.parametrize(("options", "retries"), [({}, 60), ({"retries": 0}, 0)])
-def test_versioned_defaults_select_the_retries(configure, options, retries):
-    configure(
-        FENCEPOST={**settings.FENCEPOST, "DEFAULTS": "0.5"},
-        TASKS={"default": {**settings.TASKS["default"], "OPTIONS": options}},
-    )
-    assert task_backends["default"].queue().tasks.find("app.task").options.retries == retries

@@ -13,6 +13,7 @@ from fencepost.integrations.django.tasks.framework import LOGGER, exceptions, si
 from fencepost.jobs import Backoff
 from fencepost.jobs.details import details_key
 from fencepost.jobs.logs import log_thread
+from fencepost.jobs.worker.execution import HandlerThreads
 from integrations.django_project.forum import tasks
 from integrations.django_project.forum.models import Member
 from support.until import until_sync
@@ -114,11 +115,13 @@ def overrun(monkeypatch, proceed):
         proceed.wait(120)
 
     monkeypatch.setattr(asyncio, "timeout", record)
+    # The worker acts as a child process whose interruption does not stop the handler.
+    monkeypatch.setattr(HandlerThreads, "can_interrupt", True)
     return overrun
 
 
 def test_time_limit_during_task_finished_keeps_the_outcome(open_queue, connect, overrun):
-    queue = open_queue(time_limit=3600, wait_on_timeout=False)
+    queue = open_queue(time_limit=3600)
     connect(signals.task_finished, overrun)
     id = tasks.echo.enqueue(1).id
     queue.worker().run(burst=True)
@@ -126,7 +129,7 @@ def test_time_limit_during_task_finished_keeps_the_outcome(open_queue, connect, 
 
 
 def test_time_limit_during_the_commit_of_a_middleware_fails_the_attempt(open_queue, overrun):
-    queue, committed = open_queue(time_limit=3600, wait_on_timeout=False), []
+    queue, committed = open_queue(time_limit=3600), []
 
     @queue.middleware
     def transaction(job):
