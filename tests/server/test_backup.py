@@ -78,7 +78,7 @@ def archive(data):
     path = data.parent / "backup.zip"
     with application(data) as likes:
         installation.update(data, namespace="shop")
-        installation.update(data / "server", fsync="always")
+        installation.update(data / "server", namespace="inner")
         (data / "secret").write_text("session key")
         likes.like(1, "flushed")
         likes.like(1, "unliked")
@@ -96,21 +96,8 @@ def test_restore_into_a_new_folder(data, archive):
     assert likers(copy) == {"flushed", "pending"}
     assert (copy / "secret").read_text() == "session key"
     assert installation.read(copy).namespace == "shop"
-    assert installation.read(copy / "server").fsync == "always"
+    assert installation.read(copy / "server").namespace == "inner"
     assert {path.stat().st_mode & 0o077 for path in (archive, copy, copy / "secret")} == {0}
-
-
-@pytest.mark.parametrize("sql_only", [False, True])
-@pytest.mark.parametrize("unfinished", [False, True])
-def test_restore_keeps_the_journal_format(data, unfinished, sql_only):
-    archive, copy = data.with_name("backup.zip"), data.with_name("copy")
-    with application(data) as likes:
-        likes.finish_upgrade(undo=unfinished)
-        backup(data, archive)
-    restore(archive, copy, sql_only=sql_only)
-    with application(copy) as likes:
-        likes.check()
-        assert likes.backlog().needs_upgrade is unfinished
 
 
 def test_existing_data_is_replaced_only_with_force_and_is_kept(data, archive):

@@ -83,11 +83,11 @@ def test_existing_folder_gets_a_server_that_can_read_it(monkeypatch, tmp_path, d
     if writer != "valkey":
         (tmp_path / "valkey-server").symlink_to(real_server("valkey"))
     monkeypatch.setenv("FENCEPOST_SERVER", str(real_server(writer)))
-    with Client.embedded(data, budget=30) as client:
+    with Client.embedded(data, timeout=30) as client:
         client.command("SET", "key", "value")
     empty(data)
     monkeypatch.delenv("FENCEPOST_SERVER")
-    with Client.embedded(data, budget=30) as client:
+    with Client.embedded(data, timeout=30) as client:
         assert client.command("GET", "key") == b"value"
 
 

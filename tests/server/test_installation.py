@@ -1,15 +1,18 @@
 """A data folder remembers its settings, and its server restarts without losing durability."""
 
+import contextlib
 import os
+import resource
 import signal
 
 import pytest
 from click.testing import CliRunner
 
-from fencepost import Client, Refused
+from fencepost import Client, OutcomeUnknown, Refused
+from fencepost._core.commands import parse_map
 from fencepost.cli import main
-from fencepost.likes import LikeOptions
 from fencepost.server import installation, start
+from fencepost.server.launcher import start_for_tests
 from fencepost.testing.models.likes import ModelLikes
 from server.conftest import assert_stopped
 
@@ -20,31 +23,64 @@ def crash(data):
         assert_stopped(data)
 
 
-@pytest.mark.parametrize("durable", [True, False])
-def test_fsync_policy_survives_a_crash(data, durable):
-    options = LikeOptions(shards=1, replicas=0, replicated="aof") if durable else LikeOptions()
-    with Client.embedded(data, timeout=30) as client:
-        client.likes("posts", store=ModelLikes({1: []}), options=options).check()
+def fsync_policy(url):
+    with Client.from_url(url, timeout=30) as client:
+        return parse_map(client.command("CONFIG", "GET", "appendfsync"))[b"appendfsync"]
+
+
+def test_server_syncs_each_write_whatever_its_folder_has_recorded(data):
+    with start(data):
+        (data / installation.RECORD).write_text('{"namespace": "shop", "fsync": "everysec"}')
         crash(data)
+    with start(data) as server:
+        assert fsync_policy(server.url) == b"always"
+    assert installation.read(data).namespace == "shop"
+
+
+def test_joining_makes_a_running_server_sync_each_write(data):
+    with start_for_tests(data) as server:
+        assert fsync_policy(server.url) == b"everysec"
+        with Client.embedded(data, timeout=30) as client:
+            client.command("PING")
+        assert fsync_policy(server.url) == b"always"
+
+
+@pytest.mark.parametrize(("policy", "is_lost"), [(None, False), ("everysec", True)])
+def test_write_that_the_disk_rejects_is_not_confirmed(data, policy, is_lost):
+    if not hasattr(resource, "prlimit"):
+        pytest.skip("needs prlimit")
+    with start(data) as server, Client.from_url(server.url, timeout=30) as client:
+        if policy:
+            client.command("CONFIG", "SET", "appendfsync", policy)
+        resource.prlimit(server.pid, resource.RLIMIT_FSIZE, (100_000, 100_000))
+        confirmed = False
+        with contextlib.suppress(OutcomeUnknown):
+            confirmed = client.command("SET", "job", "x" * 200_000) == b"OK"
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(server.pid, signal.SIGKILL)
+        assert_stopped(data)
     with Client.embedded(data, timeout=30) as client:
-        assert ("always" in str(client.command("CONFIG", "GET", "appendfsync"))) == durable
+        assert (confirmed and not client.command("EXISTS", "job")) == is_lost
 
 
-@pytest.mark.parametrize("clean", [True, False])
-def test_only_a_crash_is_logged_as_a_possible_loss(data, caplog, clean):
+@pytest.mark.parametrize(
+    ("policy", "clean", "warns"),
+    [("always", False, False), ("everysec", True, False), ("everysec", False, True)],
+)
+def test_only_a_crash_without_syncs_is_logged_as_a_possible_loss(
+    data, caplog, policy, clean, warns
+):
     store = ModelLikes({1: []})
     for run in range(3):
         with Client.embedded(data, timeout=30) as client:
-            client.command("PING")
+            client.command("CONFIG", "SET", "appendfsync", policy)
             if run != 1:  # A clean run in between must not hide the crash.
                 client.likes("posts", store=store).like(1, run)
-                client.cache("titles", shards=1, on_down="raise").behind(print, gate=None).set(
-                    "1", "a"
-                )
+                client.cache("titles", shards=1).behind(print, gate=None).set("1", "a")
             if run == 0 and not clean:
                 crash(data)
         assert_stopped(data)
-    assert ("may be lost" in caplog.text) != clean
+    assert ("may be lost" in caplog.text) == warns
 
 
 def test_commands_use_the_folders_server_and_namespace(data):
@@ -81,6 +117,6 @@ def test_moved_folder_uses_its_own_sqlite_file(tmp_path):
 
 
 def test_damaged_record_is_reported(tmp_path):
-    (tmp_path / installation.RECORD).write_text('{"fsync": "no"}')
+    (tmp_path / installation.RECORD).write_text('{"namespace": 1}')
     with pytest.raises(Refused, match=r"installation\.json"):
         installation.read(tmp_path)
