@@ -117,7 +117,7 @@ def test_write_behind_accepts_integers_and_timedelta_but_not_hashed_keys(open_cl
 
 
 def test_typed_keywords_match_the_options():
-    assert set(CacheKwargs.__annotations__) - {"load_limit"} == {
+    assert set(CacheKwargs.__annotations__) == {
         field.name for field in dataclasses.fields(CacheOptions)
     }
 
@@ -125,13 +125,6 @@ def test_typed_keywords_match_the_options():
 def test_counters_exist_before_the_first_call(open_client):
     stats = open_client().cache("products").stats()
     assert [stats[name] for name in ("hits", "misses", "loads", "rejected_older")] == [0] * 4
-
-
-def test_load_limit_is_an_alias_of_load_timeout() -> None:
-    options = CacheOptions(load_limit=7)
-    assert options == CacheOptions(load_timeout=7)
-    assert dataclasses.replace(options, load_limit=8).load_timeout == 8
-    assert dataclasses.replace(options, load_timeout=9).load_limit == 9
 
 
 @pytest.mark.parametrize(("key", "count"), [("k", 8000), ("k" * 4000, 2100)], ids=["tags", "key"])

@@ -39,7 +39,7 @@ def test_background_threads_close_their_django_connections(
         with writes.flusher():
             writes.set("k", 42)
             # Otherwise the final drain would save it in this thread.
-            until_sync(lambda: not writes.waiting().values)
+            until_sync(lambda: not writes.backlog().values)
 
     async def on_loop() -> None:
         async with AsyncClient.from_url(server_url, namespace=namespace) as client:

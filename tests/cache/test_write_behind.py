@@ -31,7 +31,7 @@ from fencepost.errors import (
 from fencepost.journal.flushing.background import in_a_task
 from fencepost.testing import Play
 from support.adapters.cache import CacheAdapter, Loader, Make, both_apis
-from support.releases import release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 from support.until import until
@@ -155,7 +155,7 @@ async def test_write_is_read_before_it_is_saved(make_writer: MakeWriter, kind: s
     explained = await remote.api.explain("k")
     assert (explained.state, explained.ends_in) == ("fresh", None)
     assert explained.unsaved > first
-    assert (await local.waiting()).values == 1
+    assert (await local.backlog()).values == 1
     assert await local.drain() == 0
     assert local.source.rows == {"k": "newer"}
     assert (await local.api.explain("k")).unsaved is None
@@ -246,7 +246,7 @@ async def test_flusher_saves_due_values_and_drains_on_exit(
         await writer.set("k", "new")
         await until(lambda: stats.done.saved == 1)
         assert writer.source.rows == {"k": "new"}
-    assert (await writer.waiting()).values == 0
+    assert (await writer.backlog()).values == 0
     late = make_writer(**LATER)
     async with late.flushing():
         await late.set("k", "at the end")
@@ -314,7 +314,7 @@ async def test_source_that_is_down_loses_nothing(make_writer: MakeWriter, kind: 
         await until(lambda: stats.failures > 0)
         assert await writer.read() == "new"
     assert writer.source.rows == {"k": "old"}
-    assert await writer.aside() == []
+    assert await writer.dead_letters() == []
     assert await writer.drain(0.1) == 1
     writer.source.down = None
     assert await writer.drain() == 0
@@ -331,12 +331,12 @@ async def test_rejected_value_is_dead_lettered_without_blocking_others(
         await writer.set(f"k{number}", "poison" if number == 4 else number)
     assert await writer.drain() == 0
     assert writer.source.rows == {"k": "old"} | {f"k{n}": n for n in range(9) if n != 4}
-    (aside,) = await writer.aside()
+    (aside,) = await writer.dead_letters()
     assert (aside.key, aside.value, aside.reason) == ("k4", "poison", "Unsaveable: too bad")
     assert await writer.read("k4") is None
     writer.source.refuses = {}
-    assert await writer.retry("k4", "k5") == 1
-    assert await writer.aside() == []
+    assert await writer.replay_dead_letters("k4", "k5") == 1
+    assert await writer.dead_letters() == []
     assert await writer.drain() == 0
     assert writer.source.rows["k4"] == "poison"
 
@@ -348,7 +348,7 @@ async def test_newer_write_replaces_a_dead_letter(make_writer: MakeWriter, kind:
     await writer.set("k", "poison")
     await writer.drain()
     await writer.set("k", "better")
-    assert await writer.aside() == []
+    assert await writer.dead_letters() == []
     await writer.drain()
     assert writer.source.rows == {"k": "better"}
 
@@ -376,7 +376,7 @@ async def test_retry_does_not_overwrite_a_concurrent_write(
         return replay(*args)
 
     monkeypatch.setattr(dead_letters, "replay", overtaken)
-    assert await writer.retry("k") == 0
+    assert await writer.replay_dead_letters("k") == 0
     assert await writer.read() == "better"
 
 
@@ -388,7 +388,7 @@ async def test_failing_value_is_retried_up_to_tries(make_writer: MakeWriter, kin
     for tried in range(1, 4):
         report: SaveReport = await flush(writer, "k")
         assert (report.deferred, report.aside) == ((1, 0) if tried < 3 else (0, 1))
-    (aside,) = await writer.aside()
+    (aside,) = await writer.dead_letters()
     assert aside.reason == "DataError: out of range"
 
 
@@ -402,7 +402,7 @@ async def test_unclassified_error_dead_letters_nothing(make_writer: MakeWriter, 
     names = [f"k{number}" for number in range(4)]
     with pytest.raises(KeyError):
         await flush(writer, *names)
-    assert (await writer.waiting()).values == 4
+    assert (await writer.backlog()).values == 4
     writer.source.down = None
     writer.source.refuses = {2: KeyError("a mistake of this one")}
     report = await flush(writer, *names)
@@ -439,7 +439,7 @@ async def test_dead_letters_are_replayed_and_discarded_by_key_or_all(make_writer
         await writer.dead_letters(-1)
     with pytest.raises(Refused, match="key"):
         await writer.discard_dead_letters(0, None)
-    assert await writer.retry() == 0
+    assert await writer.replay_dead_letters() == 0
     assert await writer.discard_dead_letters(0, "unknown") == 1
     assert await writer.read("1") is None
     # A tool needs neither the application's type nor its gate.
@@ -527,16 +527,15 @@ def save(batch):
         if sys.argv[3] == "reject":
             raise Unsaveable("no")
 
-with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=30) as client:
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], defaults="1.0", timeout=30) as client:
     sys.exit(client.cache("rows", shards=1, on_down="raise").behind(save, gate=None).drain(30))
 """
 
 
-@pytest.mark.parametrize("release", ["a28170f", "dcda952"])
-def test_released_flusher_saves_its_replayed_dead_letter(client, server, namespace, release):
+def test_previous_release_saves_its_replayed_dead_letter(client, server, namespace):
     def released_flush(mode):
         command = [sys.executable, "-c", RELEASED_FLUSHER, server.url, namespace, mode]
-        return subprocess.check_output(command, env=release_env(release), text=True)
+        return subprocess.check_output(command, env=release_env(PREVIOUS_RELEASE), text=True)
 
     writer = client.cache("rows", shards=1, on_down="raise").behind(pytest.fail, gate=None)
     writer.set("k", "new")
@@ -573,15 +572,14 @@ def test_write_to_a_function_key_is_saved_whole_as_plain_data(client, value, rea
 
 
 @both_apis
-@pytest.mark.parametrize("option", ["max_dead_letters", "max_aside"])
-async def test_dead_letters_are_limited(make_writer: MakeWriter, kind: str, option: str) -> None:
-    writer = make_writer(cache={"shards": 1}, **{option: 1}, **LATER)
+async def test_dead_letters_are_limited(make_writer: MakeWriter, kind: str) -> None:
+    writer = make_writer(cache={"shards": 1}, max_dead_letters=1, **LATER)
     writer.source.refuses = {"poison": Unsaveable("too bad")}
     await writer.set("a", "poison")
     await writer.set("b", "poison")
     report = await flush(writer, "a", "b")
     assert report.aside == 1
-    assert (await writer.waiting()).values == 1
+    assert (await writer.backlog()).values == 1
     assert "max_dead_letters" in (await writer.backlog()).failure
     assert {await writer.read("a"), await writer.read("b")} == {None, "poison"}
 
@@ -593,7 +591,7 @@ async def test_value_of_another_type_is_dead_lettered(make_writer: MakeWriter, k
     typed = make_writer(cache={"shards": 1, "type": int}, **LATER)
     report = await flush(typed, "k")
     assert report.aside == 1
-    (aside,) = await first.aside()
+    (aside,) = await first.dead_letters()
     assert aside.value == "text"
     with pytest.raises(Refused, match="not of the type"):
         await typed.set("k", "another")
@@ -607,9 +605,9 @@ async def test_undecodable_dead_letter_is_not_retried(make_writer: MakeWriter, k
     typed = make_writer(cache={"shards": 1, "type": int}, **LATER)
     await flush(typed, "k")
     with pytest.raises(Refused, match="another type"):
-        await typed.retry("k")
-    assert (await typed.waiting()).values == 0
-    assert await first.retry("k") == 1
+        await typed.replay_dead_letters("k")
+    assert (await typed.backlog()).values == 0
+    assert await first.replay_dead_letters("k") == 1
     assert await first.drain() == 0
     assert first.source.rows == {"k": "text"}
 
@@ -644,7 +642,7 @@ async def test_writers_are_slowed_and_then_refused(make_writer: MakeWriter, kind
             break
     assert refused is not None
     assert "max_dirty" in str(refused)
-    waiting = (await writer.waiting()).values
+    waiting = (await writer.backlog()).values
     assert waiting == number == 8
     writer.source.down = None
     await writer.drain()
@@ -653,7 +651,7 @@ async def test_writers_are_slowed_and_then_refused(make_writer: MakeWriter, kind
     for number in range(20):
         writer.writes._backpressure.next_poll = writer.writes._backpressure.no_join_before = 0.0
         await writer.set(f"k{number}", number)
-    assert (await writer.waiting()).values <= 6
+    assert (await writer.backlog()).values <= 6
 
 
 @both_apis
@@ -818,7 +816,7 @@ def test_full_server_can_invalidate_and_dead_letter(binary):
         cache.invalidate("k")
         assert cache.peek("k") is None
         assert writer.drain(30) == 0
-        assert (saved, [letter.key for letter in writer.aside()]) == (["good"], ["bad"])
+        assert (saved, [letter.key for letter in writer.dead_letters()]) == (["good"], ["bad"])
 
 
 # -- scripted interleavings

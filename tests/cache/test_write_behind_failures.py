@@ -170,7 +170,7 @@ async def app(request, url, server_url, namespace, monkeypatch):
         app.sql("GRANT ALL ON ALL TABLES IN SCHEMA public TO pg_monitor")
         await app.reconnect("SET ROLE pg_monitor")
     client = (AsyncClient if app.is_async else Client).from_url(
-        server_url, namespace=namespace, budget=30
+        server_url, namespace=namespace, timeout=30
     )
     cache = client.cache("drafts", shards=1, on_down="raise")
     app.writer = cache.behind(app.save_async if app.is_async else app.save, gate=app.gate, tries=1)

@@ -137,7 +137,7 @@ def test_missing_gate_argument_is_reported(
     writes.set("k", "new")
     with writes.flusher(drain=0):
         until_sync(lambda: "gate=" in caplog.text)
-    assert writes.waiting().values == 1
+    assert writes.backlog().values == 1
 
 
 async def test_gate_of_an_async_engine(tmp_path: Path, server_url: str, namespace: str) -> None:
@@ -270,7 +270,7 @@ def test_failure_at_each_sql_step_loses_no_acknowledged_write(engine, client, fa
                 expected[key] = cache.get(key, pytest.fail)
         assert writes.drain(30) == 0
         injected, countdown = countdown <= 0, -1
-        assert (rows_of(engine), writes.aside()) == (expected, [])
+        assert (rows_of(engine), writes.dead_letters()) == (expected, [])
         if not injected:
             break
     assert step > 5
@@ -288,7 +288,7 @@ def test_outage_after_a_partial_save_dead_letters_nothing(client, fault):
     writes = client.cache("rows", **OPTIONS).behind(save, gate=None, tries=1)
     writes.set("a", 1)
     writes.set("b", 1)
-    assert (writes.drain(30), writes.aside(), sorted(saved)) == (0, [], ["a", "b"])
+    assert (writes.drain(30), writes.dead_letters(), sorted(saved)) == (0, [], ["a", "b"])
 
 
 # -- processes
@@ -322,7 +322,7 @@ def test_flusher_that_is_killed_loses_nothing(
     assert worker.read_line() == "saving"
     worker.process.send_signal(signal.SIGKILL)
     worker.process.wait()
-    assert writes.waiting().values == 1
+    assert writes.backlog().values == 1
     assert writes.drain() == 0
     assert rows_of(engine) == {"k": "new"}
 

@@ -1,7 +1,6 @@
 """An option class validates, converts and renames its options as they are declared."""
 
 import dataclasses
-import inspect
 import pickle
 import typing
 from datetime import timedelta
@@ -21,7 +20,6 @@ class Pool:
     timeout: Seconds = option.seconds(2.0, 1, 60)
     idle: OptionalSeconds = option.seconds(90.0, optional=True)
     lifo: bool = option.choice(False)
-    budget: Seconds = option.alias("timeout")
 
     def __post_init__(self):
         if self.idle is not None and self.idle < self.timeout:
@@ -30,7 +28,7 @@ class Pool:
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("size", 0), ("size", None), ("spare", 0), ("timeout", "2"), ("lifo", "no"), ("budget", 61)],
+    [("size", 0), ("size", None), ("spare", 0), ("timeout", "2"), ("lifo", "no"), ("timeout", 61)],
 )
 def test_error_names_the_option_as_it_was_passed(name, value):
     with pytest.raises(Refused, match=f"^{name} must be"):
@@ -41,15 +39,6 @@ def test_durations_are_converted_before_the_rules_between_options():
     assert Pool(timeout=timedelta(minutes=1), idle=None).timeout == 60
     with pytest.raises(Refused, match="idle must be at least"):
         Pool(timeout=timedelta(minutes=1), idle=59)
-
-
-def test_alias_is_a_parameter_and_an_attribute_but_no_field():
-    pool = Pool(budget=3)
-    assert pool == Pool(timeout=3)
-    assert dataclasses.replace(pool, budget=4).timeout == 4
-    assert dataclasses.replace(pool, timeout=5).budget == 5
-    assert "budget" not in dataclasses.asdict(pool)
-    assert list(inspect.signature(Pool).parameters) == [*dataclasses.asdict(pool), "budget"]
 
 
 def test_options_are_an_ordinary_frozen_dataclass():

@@ -52,7 +52,7 @@ def test_control_whose_defaults_do_not_follow(monkeypatch):
     ("group", "given", "derived"),
     [
         (CacheOptions, {"load_timeout": 20}, {"lease": 5, "remember": 60}),
-        (CacheOptions, {"load_limit": 3}, {"lease": 3, "remember": 60}),
+        (CacheOptions, {"load_timeout": 3}, {"lease": 3, "remember": 60}),
         (CacheOptions, {"lease": 90}, {"load_timeout": 90, "remember": 90}),
         (CacheOptions, {"shards": 4}, {"on_down": "raise"}),
         (HotOptions, {"copies": 8}, {"near": None}),

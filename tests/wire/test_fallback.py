@@ -137,7 +137,7 @@ async def test_probe_ends_with_its_client(client):
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 async def test_failed_cluster_node_affects_only_its_own_keys(kind, fault):
     with ClusterProcess(2, timeout=HOUR * 1000) as cluster:  # The other node keeps serving.
-        client = kind.from_url(cluster.url, defaults="0.5", timeout=1)
+        client = kind.from_url(cluster.url, timeout=1)
         cache, keys = client.cache("prices", ttl=HOUR), [*map(str, range(20))]
         await call(cache.set_many, dict.fromkeys(keys, "cached"))
         slots = {key: slot_of(cache._context.entry(key)) for key in keys}

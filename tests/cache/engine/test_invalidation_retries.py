@@ -162,7 +162,7 @@ async def test_closing_the_client_reports_the_loss(
 def test_retries_outlive_the_event_loop(
     durable: ServerProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client = AsyncClient.from_url(durable.url, defaults="0.5")
+    client = AsyncClient.from_url(durable.url)
     durable.kill()
     asyncio.run(client.cache("c").invalidate("a"))
     durable.start()

@@ -5,7 +5,6 @@ import itertools
 import math
 
 import pytest
-from support.defaults import NEWEST
 
 from fencepost import FencepostError, ServerError, Unavailable
 from fencepost._core.keys import cache_shards
@@ -96,9 +95,8 @@ async def fail_to_touch(api, hosted, *ttls):
     return await api.command("TTL", api.cache._context.entry("k"))
 
 
-@pytest.mark.parametrize("defaults", ["0.5", NEWEST])
-async def test_failed_touch_keeps_the_entry_and_only_shortens_its_life(kind, hosted, defaults):
-    async with connect(kind, hosted.url, defaults) as api:
+async def test_failed_touch_keeps_the_entry_and_only_shortens_its_life(kind, hosted):
+    async with connect(kind, hosted.url) as api:
         assert 1000 < await fail_to_touch(api, hosted, None) <= 3600
         assert 1000 < await fail_to_touch(api, hosted, 7200) <= 3600
         assert await fail_to_touch(api, hosted, 7200, 600, 7200) <= 600
@@ -119,9 +117,8 @@ async def test_control_failed_touch_shortens_nothing_without_retries(kind, hoste
         assert await fail_to_touch(api, hosted, 600) > 1000
 
 
-@pytest.mark.parametrize("options", [{"defaults": "0.5"}, {"writes_on_down": "raise"}])
-async def test_refusal_saves_nothing_and_a_failed_set_is_still_owed(kind, hosted, options):
-    async with connect(kind, hosted.url, **options) as api:
+async def test_refusal_saves_nothing_and_a_failed_set_is_still_owed(kind, hosted):
+    async with connect(kind, hosted.url, writes_on_down="raise") as api:
         await api.set("k", "old")
         hosted.error = QUOTA
         for method in ("write_through", "write_around", "set"):

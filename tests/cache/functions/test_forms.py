@@ -3,8 +3,6 @@
 import datetime
 import enum
 import itertools
-import subprocess
-import sys
 import uuid
 from decimal import Decimal
 from unittest import mock
@@ -19,7 +17,6 @@ from fencepost.cache.functions import forms, templates
 from fencepost.cache.protocol import write
 from fencepost.errors import RefreshRejected, Unavailable
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
-from support.releases import ALL_RELEASES, release_env
 from support.until import until_sync
 
 MIXES = [*itertools.product((42, "42"), (1, "1"), (20, "20"), (False, "False"))]
@@ -186,29 +183,6 @@ def test_records_are_written_before_rare_forms_are_removed(cache):
     with mock.patch.object(write, "invalidation", wraps=write.invalidation) as build:
         cache.cached()(feed).invalidate(42)
     assert [call.kwargs["recorded"] for call in build.mock_calls] == [True] * 3 + [False] * 13
-
-
-EARLIER_INVALIDATION = """
-import sys
-from fencepost import Client
-
-with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
-    @client.cache("feeds", remember=3600).cached(sys.argv[3])
-    def feed(user, page=1, size=20): ...
-
-    feed.invalidate(42)
-"""
-
-
-def test_invalidation_by_an_earlier_release_rejects_a_mix(cache, server_url, namespace):
-    template = "feed:{user}:{page}:{size}"
-    function = cache.cached(template)(unannotated)
-    older = Transaction()
-    command = [sys.executable, "-c", EARLIER_INVALIDATION, server_url, namespace, template]
-    subprocess.run(command, env=release_env(ALL_RELEASES["0.11.1"]), check=True, timeout=120)
-    keys = [function.key("42", "1"), function.key("43", "1")]
-    cache.get_many(keys, lambda keys: dict.fromkeys(keys, "old"), session=older)
-    assert [cache.peek(key) is not None for key in keys] == [False, True]
 
 
 def test_rare_form_that_is_also_named_gets_its_record(cache):

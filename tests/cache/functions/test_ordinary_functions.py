@@ -8,7 +8,6 @@ from decimal import Decimal
 
 import pydantic
 import pytest
-from support.defaults import original_defaults
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost._core.serialization.codec import Undecodable
@@ -32,17 +31,8 @@ def miss_and_hit(cache, value, annotation=None):
 
 def test_function_without_an_annotation_keeps_its_types(server_url, namespace):
     value = {"price": Decimal("1.50"), "sizes": (1, 2), "tags": {"a"}}
-    with Client.from_url(server_url, namespace=namespace, defaults="0.5") as client:
+    with Client.from_url(server_url, namespace=namespace) as client:
         assert miss_and_hit(client.cache("c"), value) == (value, value)
-
-
-@original_defaults
-def test_warning_without_the_defaults_names_an_option_that_keeps_types(client, caplog):
-    assert miss_and_hit(client.cache("c"), Decimal("1.50")) == ("1.50", "1.50")
-    assert "keep_types=True" in caplog.text
-    assert (
-        miss_and_hit(client.cache("d", keep_types=True), Decimal("1.50")) == (Decimal("1.5"),) * 2
-    )
 
 
 @pytest.mark.parametrize("annotation", [float, object, None])
@@ -66,12 +56,11 @@ def record(request):
 
 
 @pytest.mark.parametrize("declared", ["class", "list", "nothing"])
-@original_defaults
 def test_records_of_drivers_come_back(client, record, declared):
     annotation = {"class": list[type(record)], "list": list}.get(declared)
     for (result,) in miss_and_hit(client.cache("c"), [record], annotation):
         assert (result["id"], dict(result)) == (7, dict(record))
-        assert type(result) is (type(record) if annotation else dict)
+        assert type(result) is type(record)
 
 
 def test_asyncpg_record_keeps_a_repeated_column_name():

@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-from support.defaults import every_defaults
 
 from fencepost._core.aio import clock
 from fencepost._core.port import run_sync
@@ -89,7 +88,6 @@ def site(make, kind, monkeypatch):
 
 
 @both_apis
-@every_defaults
 @pytest.mark.parametrize("processes", [1, WAITERS])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_waiters_share_one_load_that_is_not_cached(site, kind, change, processes):

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from support.defaults import original_defaults
 
 from fencepost import AsyncClient
 from fencepost.cache import Missing, this_load
@@ -94,9 +93,8 @@ async def test_load_is_cancelled_at_load_timeout(
 
 
 @only_async
-@original_defaults
 async def test_lost_lease_stops_its_load(make: Make, kind: str) -> None:
-    api, other, loader = make(lease=1.5), make(), Loader(kind, "old", held=True)
+    api, other, loader = make(lease=1.5, rounds=3), make(), Loader(kind, "old", held=True)
     reading = asyncio.ensure_future(api.entry("k", loader.load))
     await loader.wait_began()
     loader.value = "new"

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 
 import pytest
-from support.defaults import original_defaults
 
 from fencepost.cache import (
     Loaded,
@@ -141,9 +140,8 @@ async def test_wait_for_a_lagging_replica_ends(make: Make) -> None:
 @both_apis
 @single_and_bulk
 @pytest.mark.parametrize("cached", [True, False])
-@original_defaults
 async def test_last_rejected_value_is_discarded(make, open_client, bulk, cached):
-    api, other, loads = make(), open_client().cache("products"), itertools.count(1)
+    api, other, loads = make(rounds=3), open_client().cache("products"), itertools.count(1)
 
     def load():
         number = next(loads)

@@ -1,5 +1,5 @@
 -- Return whether a hash has a block that has not expired. Expired blocks are removed, because other
--- changes keep extending the hash. Release 0.4.0 may overwrite a block's deadline with a word.
+-- changes keep extending the hash.
 local function is_blocked(hash)
   local fields, blocked = redis.call('HGETALL', hash), false
   for index = 1, #fields, 2 do
