@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import re
 from contextlib import suppress
 from functools import partial
 
@@ -20,6 +21,8 @@ from fencepost.likes import SqlLikes
 from fencepost.local import LocalCache
 from fencepost.testing.proxy import Proxy
 from support.until import until, until_sync
+
+UNIT = re.compile(r"(_p50|_p99|_oldest|_dirty)_(seconds|items)$")
 
 
 class Exporter:
@@ -67,6 +70,8 @@ def metrics(request):
 
 def unexported(metrics, feature, stats):
     names = {sample[0].removesuffix("_total") for sample in metrics.samples()}
+    if isinstance(metrics, Prometheus):  # It adds a unit to these names.
+        names = {UNIT.sub(r"\1", name) for name in names}
     numbers = {name for name, value in stats.items() if isinstance(value, int | float)}
     return {name for name in numbers if f"fencepost_{feature}_{name}" not in names}
 

@@ -183,7 +183,7 @@ def test_site_moves_from_a_like_cache_and_back(database_url, client):
 
         assert likes.drain(60) == 0
         votes.invalidate_all()
-        votes.repair()
+        votes.repair(erase=True)
         assert votes.status(1).counts == {1: 1, -1: 1}
         assert forum.columns() == (1, 1, 0)
         assert not votes.audit().differences
@@ -191,6 +191,6 @@ def test_site_moves_from_a_like_cache_and_back(database_url, client):
         votes.react(1, 3, 1, durability="behind")
         assert votes.drain(60) == 0
         likes.invalidate_all()
-        likes.repair()
+        likes.repair(erase=True)
         assert [likes.status(1, user).liked for user in (1, 2, 3)] == [False, True, True]
         assert likes.status(1).count == 2

@@ -1,7 +1,6 @@
 """Cached functions inside real SQLAlchemy transactions."""
 
 import asyncio
-import sys
 from contextlib import suppress
 from contextvars import Context, copy_context
 
@@ -12,13 +11,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 from sqlalchemy.pool import AsyncAdaptedQueuePool
 
 from fencepost import AsyncClient, Refused
-from fencepost._core.port import run_sync
-from fencepost.cache.engine.writes import Invalidation
 from fencepost.cache.views.sessions import observers, state
 from fencepost.cache.views.sessions import sqlalchemy as tracking
 from fencepost.cache.views.statements import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
-from support import preloaded
 from support.servers.databases import async_url
 from support.until import until, until_sync
 
