@@ -14,6 +14,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from campus.running import Serve
+from fencepost.campus.domain.schedule import ScheduleCursor
 from support.require import require
 from support.servers.valkey import ServerProcess, find_binary
 
@@ -460,7 +461,8 @@ def test_seat_and_reminder_work_by_keyboard(
             page.keyboard.press("Enter")
             expect(page.get_by_role("status")).to_have_text(message)
 
-        page.goto(f"{service.url}/?after={item + 1}")
+        start = datetime.fromisoformat(client.get(f"/api/activities/{item}").json()["starts_at"])
+        page.goto(f"{service.url}/?after={ScheduleCursor(datetime.now(UTC)).at(item, start, None)}")
         page.locator(f"#activity-{item}").get_by_role("link", name="Book a seat").click()
         press("Hold a seat", "The seat is held for you. Confirm it before the hold expires.")
         expect(page.get_by_text("8 of 9 are free, 1 on hold.")).to_be_visible()

@@ -11,7 +11,7 @@ import pytest
 
 from campus.running import TIMEOUT, command
 from fencepost import Client
-from support.releases import RELEASES, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.until import until_sync
 
 ITEMS = range(1, 5)
@@ -64,7 +64,7 @@ def wait(condition):
     until_sync(condition, timeout=TIMEOUT, interval=0.2)
 
 
-@pytest.mark.parametrize("release", [None, *RELEASES.values()])
+@pytest.mark.parametrize("release", [None, PREVIOUS_RELEASE])
 async def test_every_acknowledged_change_reaches_sql(serve, tmp_path, release):
     site = Site(tmp_path / "data")
     if release:

@@ -10,7 +10,7 @@ import pytest
 
 from support import preloaded
 from support.programs import __file__ as programs
-from support.releases import release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.servers.valkey import ServerProcess
 
 PROGRAM = programs.replace("__init__", "paired_site")
@@ -163,9 +163,9 @@ def test_refused_campus_leaves_a_foreign_database_unchanged(tmp_path, server_url
     assert foreign.read_bytes() == before
 
 
-def test_release_without_leases_runs_before_beside_and_after(tmp_path, server_url, namespace):
+def test_last_release_runs_before_beside_and_after(tmp_path, server_url, namespace):
     start = partial(start_site, "campus", namespace, server_url, tmp_path / "campus.db")
-    release = release_env("52056f9")
+    release = release_env(PREVIOUS_RELEASE)
     with start(release) as old:
         assert ask(old, "before") == "done"
         with start() as new, start(release) as restarted:

@@ -224,7 +224,7 @@ def test_dead_jobs_are_replayed_or_discarded(run: Any, mail: Mail) -> None:
         mail.welcome.send(13)
     mail.work()
     assert run("dead", "ma:il").output.count("ValueError: no such user") == 3
-    assert run("dead", "ma:il", "--most", "1", "--discard").stdout.endswith("1 discarded\n")
+    assert run("dead", "ma:il", "--limit", "1", "--discard").stdout.endswith("1 discarded\n")
     assert run("dead", "ma:il", "--replay").output.endswith("2 replayed\n")
     assert json.loads(run("dead", "ma:il", json=True).output) == []
     assert mail.jobs.count().ready == 2

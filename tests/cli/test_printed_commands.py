@@ -90,14 +90,6 @@ def test_command_for_dead_letters_selects_those_of_the_request(
     assert site.saved("likes") == ({"ann", "bob", "cy"} if action == "replay" else {"ann"})
 
 
-def test_command_finishes_the_upgrade(open_site):
-    site = open_site("app.db")
-    site.likes.finish_upgrade(undo=True)
-    status = CliRunner().invoke(main, ["likes", "status", "--app", "printed_site:likes"])
-    paste(status.output, "finish-upgrade")
-    assert not site.likes.backlog().needs_upgrade
-
-
 @pytest.mark.usefixtures("open_site", "empty_folder")
 def test_doctors_command_purges_only_the_paused_queue(client, server_url):
     StagedQueue(client).add_late()

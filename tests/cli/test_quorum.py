@@ -51,13 +51,12 @@ def test_init_ends_the_quarantine_after_confirmation(
         assert quorum.lock("x").acquire(wait=0).release()
 
 
-@pytest.mark.parametrize("flag", ["--force", "--anew"])
-def test_max_ttl_changes_only_on_request(run: Any, flag: str) -> None:
+def test_max_ttl_changes_only_on_request(run: Any) -> None:
     assert run("init", "--yes").exit_code == 0
     result = run("init", "--yes", "--max-ttl", "60")
     assert result.exit_code == 1
     assert result.output.count("not voting: set up with max_ttl 30 s") == 3
-    assert run("init", "--yes", "--max-ttl", "60", flag).exit_code == 0
+    assert run("init", "--yes", "--max-ttl", "60", "--force").exit_code == 0
     assert run("status", "--max-ttl", "60").exit_code == 0
 
 

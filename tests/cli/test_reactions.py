@@ -35,7 +35,6 @@ def test_votes_are_drained_audited_and_repaired(forum, client):
     votes = forum.cache = forum.votes(client)
     votes.react(1, 1, -1)
     assert json.loads(run("likes", "status", APP, "--json"))["changes"] == 1
-    assert "no upgrade" in run("likes", "finish-upgrade", APP, "--undo")
     run("likes", "drain", APP)
     run("likes", "preload", APP)
     forum.sql("UPDATE vote SET value = 1")

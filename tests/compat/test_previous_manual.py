@@ -14,7 +14,7 @@ UPGRADE_STEPS = {
     "You pass `defaults=`": (r', defaults="1\.0"|defaults="1\.0"(, )?', ""),
     'Your Django settings have `"DEFAULTS"`': (r'(, )?"DEFAULTS": "1\.0",?', ""),
     "Your pytest configuration has `fencepost_defaults`": (r"(?m)^fencepost_defaults = .*\n", ""),
-    "You call `behind()` without `gate`": (r"\.behind\((\w+)\)", r".behind(\1, gate=None)"),
+    "You call `behind()` without `gate=`": (r"\.behind\((\w+)\)", r".behind(\1, gate=None)"),
 }
 """Maps the start of a row in the changelog to the edit that the row asks for."""
 REMOVED_PAGES = {"docs/defaults.md"}

@@ -81,7 +81,7 @@ async def test_visitors_share_a_snapshot(client, visit, monkeypatch):
 
 
 async def test_unreachable_server_gives_an_error_page_without_the_password(visit, tmp_path):
-    with Client.from_url(f"unix://:hunter2@{tmp_path}/none", budget=0.1) as client:
+    with Client.from_url(f"unix://:hunter2@{tmp_path}/none", timeout=0.1) as client:
         response = await visit(client).get("/")
     assert response.status_code == 503
     assert "hunter2" not in response.text

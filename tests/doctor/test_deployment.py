@@ -9,17 +9,13 @@ import redis
 from click.testing import CliRunner
 from sqlalchemy import create_engine
 
-from fencepost import Client
 from fencepost.cli.db import db
 from fencepost.cli.doctor import doctor
 from fencepost.doctor import server as checks
-from fencepost.likes import LikeOptions, SqlLikes
-from fencepost.resharding import reshard
 from fencepost.server import start
 from fencepost.sql import fence, guards
 from support.require import require
 from support.servers.valkey import MATRIX, ServerProcess, find_binary
-from support.worlds.likes import TABLES, open_database
 
 
 @pytest.fixture(autouse=True)
@@ -178,27 +174,6 @@ def test_missing_lease_table_is_reported_and_its_creation_is_named(database_url)
     assert "lack fencepost_lease" in warnings()[0]
     assert "fence: added fencepost_lease" in upgrade()
     assert warnings() == []
-
-
-def test_unfinished_upgrade_of_likes_is_reported(healthy, tmp_path):
-    def notes():
-        report = run("--database", str(engine.url), "--strict")
-        return [found for found in report.findings if found["check"] == "upgrade"]
-
-    engine = open_database(tmp_path / "likes.db")
-    with Client.from_url(healthy.url, namespace="my site") as client:
-        store = SqlLikes(engine, **TABLES)
-        likes = client.likes("a:posts", store=store, options=LikeOptions(shards=3))
-        likes.check()
-        assert notes() == []
-        likes.finish_upgrade(undo=True)
-        (note,) = notes()
-        assert "'a:posts' in the namespace 'my site'" in note["text"]
-        assert (note["level"], "finish-upgrade" in note["fix"]) == ("note", True)
-        reshard(likes, 2)  # The retired shard stays in format 1.
-        client.likes("a:posts", store=store, options=LikeOptions(shards=2)).finish_upgrade()
-        assert notes() == []
-    engine.dispose()
 
 
 def test_schema_versions_are_reported(database_url):

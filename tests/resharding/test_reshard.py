@@ -1,12 +1,8 @@
 """A drained journal changes its number of shards without losing or reordering a change."""
 
-import subprocess
-import sys
-
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
-from support.defaults import every_defaults
 
 from fencepost import AsyncClient, ConfigMismatch, Refused
 from fencepost.cache import Unsaveable
@@ -14,7 +10,6 @@ from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.resharding import journals, protocol, reshard, reshard_async
 from fencepost.sql.gate import AsyncSqlGate
 from support.explore import mutate_script
-from support.releases import release_env
 
 ITEMS = range(1, 9)
 metadata = sa.MetaData()
@@ -57,8 +52,7 @@ def counts(engine):
 
 
 @pytest.mark.parametrize("engine", ["sqlite_url", "postgres_url", "mariadb_url"], indirect=True)
-@every_defaults
-def test_likes_grow_and_shrink_and_the_old_number_is_rejected(likes, engine, caplog, defaults):
+def test_likes_grow_and_shrink_and_the_old_number_is_rejected(likes, engine, caplog):
     for user, (before, after) in enumerate([(2, 5), (5, 2), (2, 3), (3, 1)], 1):
         old = likes(before)
         assert {old.like(item, user).count for item in ITEMS} == {user}
@@ -70,26 +64,20 @@ def test_likes_grow_and_shrink_and_the_old_number_is_rejected(likes, engine, cap
         for item in ITEMS:
             with pytest.raises(ConfigMismatch, match="shards"):
                 old.like(item, 99)
-            if defaults is None:
-                with pytest.raises(ConfigMismatch, match="shards"):
-                    old.status(item, 99)
-            else:
-                assert old.status(item, 99).count == user  # SQL answers.
+            assert old.status(item, 99).count == user  # SQL answers.
     assert "lost" not in caplog.text
 
 
-@pytest.mark.parametrize("format_", [b"1", b"2"])
-def test_likes_keep_their_journal_format(likes, client, format_):
-    def formats():
-        records = client.command("KEYS", f"{{{client.namespace}:*}}:E")
-        return [client.command("HGET", record, "v") for record in records]
+def test_resharding_converts_a_journal_of_format_1(likes, client):
+    def records():
+        return client.command("KEYS", f"{{{client.namespace}:*}}:E")
 
-    likes(2).finish_upgrade(undo=format_ == b"1")
+    likes(2).check()
+    for record in records():
+        client.command("HSET", record, "v", 1)
     reshard(likes(2), 3)
-    assert formats() == [format_] * 3
-    client.command("DEL", *client.command("KEYS", f"{{{client.namespace}:*"))
     likes(3).check()
-    assert formats() == [format_] * 3
+    assert [client.command("HGET", record, "v") for record in records()] == [b"2"] * 3
 
 
 @pytest.mark.parametrize("guarded", [True, False], ids=["guarded", "negative_control"])
@@ -200,18 +188,3 @@ async def test_async_gate_admits_writes_after_each_change(server_url, namespace,
             assert await writer.drain(60) == 0
             assert list(source.values()) == [shards] * 8
     await gate.engine.dispose()
-
-
-def test_previous_release_needs_the_new_number(client, server_url, namespace):
-    reshard(client.cache("c", shards=3, on_down="raise").behind(print, gate=None), 2)
-    program = f"""
-from fencepost import Client
-client = Client.from_url({server_url!r}, namespace={namespace!r}, budget=30)
-for shards in (2, 3):
-    client.cache("c", shards=shards, on_down="raise").behind(print, gate=None).set("k", shards)
-"""
-    result = subprocess.run(
-        [sys.executable, "-c", program], env=release_env("dcda952"), capture_output=True, text=True
-    )
-    assert "pass shards=2" in result.stderr
-    assert client.cache("c", shards=2, on_down="raise").get("k", lambda: 0) == 2

@@ -1,4 +1,4 @@
-"""A site that is configured with only a URL and the newest defaults rides out each kind of outage.
+"""A site that is configured with only a URL rides out each kind of outage.
 
 The site has three caches, likes, jobs and a leader. Its sync and async forms run at the same time.
 """
@@ -63,8 +63,10 @@ class Site:
             db.execute(posts.insert(), [{"id": post} for post in POSTS])
         store = SqlLikes(self.engine, item=posts.c.id, count=posts.c.like_count, likes=post_likes)
         store.create_tables()
-        self.client: Any = (AsyncClient if portal else Client).from_url(url, **options)
-        self.caches = [self.client.cache(name, ttl=3600) for name in ("post", "card", "feed")]
+        self.client: Any = (AsyncClient if portal else Client).from_url(url)
+        self.caches = [
+            self.client.cache(name, ttl=3600, **options) for name in ("post", "card", "feed")
+        ]
         self.likes = self.client.likes("posts", store=store)
         self.queue, self.election = self.client.jobs("mail"), self.client.election("poll")
         self.versions = dict.fromkeys(POSTS, 0)
@@ -222,7 +224,7 @@ def check_recovery(site: Site) -> None:
 
 
 @pytest.mark.robustness
-def test_control_pages_fail_without_the_defaults() -> None:
+def test_control_pages_fail_without_the_fallback() -> None:
     # Each of a page's three caches can wait for 2 s before the call that fails begins.
-    with outage("redis_stopped", 15) as sites:
+    with outage("redis_stopped", 15, on_down="raise") as sites:
         assert all(site.errors for site in sites)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,7 +10,6 @@ import psutil
 import pytest
 
 from fencepost.testing import plugin
-from support import preloaded
 from support.require import require
 from support.servers.valkey import find_binary
 from support.until import until_sync
@@ -67,19 +65,6 @@ async def test_another_test_in_a_loop(fencepost_client, fencepost_sync_client):
     key = f"{fencepost_client.namespace}:k"
     await fencepost_client.command("SET", key, "w")
     assert fencepost_sync_client.command("GET", key) == b"w"
-"""
-
-VERSIONED = """
-from decimal import Decimal
-
-
-def test_version(fencepost_sync_client, fencepost_client):
-    @fencepost_sync_client.cache("prices").cached()
-    def price():
-        return Decimal("1.50")
-
-    price()
-    print("seen:", fencepost_client.defaults.version, type(price()).__name__)
 """
 
 EXPLORED = """
@@ -144,30 +129,10 @@ def run(
 
 
 def test_plain_tests_and_anyio(run: Callable[..., pytest.RunResult]) -> None:
-    ini = "anyio_mode = auto\nfencepost_defaults = 1.0"
-    files = {"test_sync": SYNC, "test_async": ASYNC, "test_versioned": VERSIONED}
-    result = run("-p", "no:asyncio", "-s", ini=ini, **files)
-    result.assert_outcomes(passed=9 + 2 * (importlib.util.find_spec("trio") is not None))
-    assert "seen: 1.0 Decimal" in result.stdout.str()
-
-
-@pytest.mark.parametrize(
-    ("ini", "expected"),
-    [
-        pytest.param("", "seen: None str", id="control"),
-        pytest.param('fencepost_defaults = "1.0"', "seen: 1.0 Decimal", id="quoted"),
-        pytest.param("fencepost_defaults = 1", "fencepost_defaults: defaults must", id="unknown"),
-    ],
-)
-def test_only_the_option_selects_the_defaults(pytester, monkeypatch, server, ini, expected):
-    monkeypatch.setenv("FENCEPOST_TEST_URL", server.url)
-    monkeypatch.setenv("FENCEPOST_DEFAULTS", "0.5")
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    pytester.makeini(f"[pytest]\n{ini}")
-    pytester.makepyfile(VERSIONED)
-    command = [sys.executable, "-m", "pytest", "-s", "-p", "fencepost.testing.plugin"]
-    result = preloaded.FEATURES.run(command, cwd=pytester.path, capture_output=True, text=True)
-    assert expected in result.stdout
+    ini = "anyio_mode = auto"
+    files = {"test_sync": SYNC, "test_async": ASYNC}
+    result = run("-p", "no:asyncio", ini=ini, **files)
+    result.assert_outcomes(passed=8 + 2 * (importlib.util.find_spec("trio") is not None))
 
 
 def test_star_import_gives_every_fixture_and_keeps_the_hook_of_a_conftest():

@@ -168,10 +168,9 @@ def test_child_of_a_writer_is_a_reader(process):
     assert role.is_writer
 
 
-@pytest.mark.parametrize("defaults", ["0.5", "0.8"])
 @pytest.mark.parametrize("writes", [False, True], ids=["reader", "control"])
 def test_miss_of_a_reader_includes_pending_likes_without_saving_them(
-    process, engine, monkeypatch, defaults, writes
+    process, engine, monkeypatch, writes
 ):
     monkeypatch.setattr("fencepost.likes.loading.loader._FLUSH_WAIT", 0)
     add_item(engine, 2)
@@ -301,7 +300,7 @@ def attend(site, stack):
     until_sync(lambda: run_sync(standby.Writers(site._client, site._shards).exist()))
 
 
-@pytest.mark.parametrize("case", ["abandoned", "attended", "led by 0.8.0", "not due"])
+@pytest.mark.parametrize("case", ["abandoned", "attended", "not due"])
 def test_reader_with_a_loop_per_request_rescues_only_abandoned_likes(
     process, stack, engine, client, server_url, namespace, monkeypatch, case
 ):
@@ -310,10 +309,6 @@ def test_reader_with_a_loop_per_request_rescues_only_abandoned_likes(
     site = leave_overdue(process, client)
     if case == "attended":
         attend(site, stack)
-    elif case == "led by 0.8.0":
-        monkeypatch.setattr(standby, "SILENCE", NEVER)
-        key = standby._leader_key(site._shards)
-        client.command("HSET", key, "token", "old", "rank", 0, "state", "behind")
     elif case == "not due":
         client.command("ZADD", site._engine.shards.of("1").keys.due, 10**15, "1")
     web = AsyncClient.from_url(server_url, namespace=namespace, timeout=30)
@@ -332,7 +327,7 @@ def test_miss_of_a_reader_flushes_an_abandoned_item(
     site.invalidate(1)
     if attended:
         attend(site, stack)
-    likes = process(defaults="0.5")
+    likes = process(auto_flush=False)
     assert likes.status(1, "ann") == LikeStatus(True, 1)
     assert likes.preload([1]) == (not attended)
     assert rows_of(engine, 1) == (set() if attended else {"ann"})

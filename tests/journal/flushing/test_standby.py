@@ -158,7 +158,7 @@ def test_missing_flusher_is_logged_once(process, stack, caplog, monkeypatch, has
     monkeypatch.setattr(backpressure, "UNATTENDED", -1)
     if has_flusher:
         start(stack, process())
-    likes = process(defaults="0.5")
+    likes = process(auto_flush=False)
     for user in "abc":
         likes.like(1, user)
     assert caplog.text.count("no flusher is saving them") == (not has_flusher)
@@ -167,11 +167,10 @@ def test_missing_flusher_is_logged_once(process, stack, caplog, monkeypatch, has
 @pytest.mark.parametrize(
     ("pool", "options", "advice"),
     [
-        (sa.QueuePool, {"defaults": "0.5"}, "or auto_flush=True"),
         (sa.QueuePool, {"auto_flush": False}, "remove auto_flush=False"),
         (sa.StaticPool, {}, "call drain()"),
     ],
-    ids=["old defaults", "turned off", "one connection"],
+    ids=["turned off", "one connection"],
 )
 @pytest.mark.usefixtures("auto_flush")
 def test_missing_flusher_gets_advice_that_applies(
@@ -204,7 +203,7 @@ class TestAutomaticFlusher:
 
     @pytest.mark.parametrize(
         ("options", "saved"),
-        [({}, {"ann"}), ({"auto_flush": False}, set()), ({"defaults": "0.5"}, set())],
+        [({}, {"ann"}), ({"auto_flush": False}, set())],
     )
     def test_closing_the_client_saves(self, process, stack, engine, options, saved):
         process(flush_delay=NEVER, **options).like(1, "ann")

@@ -29,7 +29,7 @@ from support.worlds.likes import NEVER, rows_of
 
 
 @pytest.fixture
-def connect(server_url, namespace, defaults, engine, monkeypatch):
+def connect(server_url, namespace, engine, monkeypatch):
     """Open clients whose regular renewals run only when a test calls ``tick``."""
     monkeypatch.setattr(presence, "RENEWAL_INTERVAL", NEVER)
     monkeypatch.setattr(owner, "COVERED", NEVER)
@@ -60,9 +60,8 @@ def pause(engine, journal):
     skip_ahead(journal._owner)
 
 
-@pytest.mark.parametrize("defaults", ["0.5"])
 def test_one_statement_renews_for_all_processes(engine, connect):
-    workers = [likes_in(connect(), engine) for _ in range(3)]
+    workers = [likes_in(connect(), engine, pause_when_idle=False) for _ in range(3)]
     for likes in workers:
         likes.check()
     for _ in range(2):
@@ -224,10 +223,10 @@ def test_each_process_logs_a_change_to_allkeys_once_and_keeps_saving(engine, cap
 
     with (
         ServerProcess() as server,
-        Client.from_url(server.url, timeout=30, defaults="0.5") as first,
-        Client.from_url(server.url, timeout=30, defaults="0.5") as second,
+        Client.from_url(server.url, timeout=30) as first,
+        Client.from_url(server.url, timeout=30) as second,
     ):
-        workers = [likes_in(client, engine) for client in (first, second)]
+        workers = [likes_in(client, engine, pause_when_idle=False) for client in (first, second)]
         for likes in workers:
             likes.like(1, "ann")
         assert errors_under("volatile-lru") == []

@@ -49,8 +49,9 @@ def engine(database_url):
     engine.dispose()
 
 
-def likes_in(client, engine):
-    return client.likes("likes", store=SqlLikes(engine, **TABLES), options=OPTIONS)
+def likes_in(client, engine, **changes):
+    options = dataclasses.replace(OPTIONS, **changes)
+    return client.likes("likes", store=SqlLikes(engine, **TABLES), options=options)
 
 
 def expire_leases(engine):
@@ -109,10 +110,9 @@ def test_async_client_releases_its_lease_after_its_engine_is_disposed(engine, cl
 
 
 @on_sqlite
-@pytest.mark.parametrize("defaults", ["0.5"])  # Later defaults pause while idle.
 def test_idle_process_renews_its_lease(engine, client, other, monkeypatch):
     monkeypatch.setattr("fencepost.journal.pairing.presence.RENEWAL_INTERVAL", 0.02)
-    idle = likes_in(client, engine)
+    idle = likes_in(client, engine, pause_when_idle=False)
     idle.check()
     expire_leases(engine)
     until_sync(lambda: any(row.expires_ms > 1 for row in rows(engine, fence.leases)))

@@ -1,7 +1,7 @@
 """The tables for descriptions and change notices.
 
-They have their own schema, because processes of release 0.7 fail their health check when one of
-their schemas gets a new revision, and both releases share the database during a deploy.
+They have their own schema, with its own revisions. A running process fails its health check when one
+of its schemas gets a new revision, whereas it ignores a new schema.
 """
 
 from pathlib import Path

@@ -1,6 +1,6 @@
 """The table for the ends of activities.
 
-It has its own schema, so that release 1.2 stays healthy during a deploy. See ``detail_tables``.
+It has its own schema. See ``detail_tables``.
 """
 
 from pathlib import Path
@@ -20,6 +20,6 @@ ends = Table(
 )
 
 VALID_END = case((ends.c.ends_at > activities.c.starts_at, ends.c.ends_at)).label("ends_at")
-"""The end, or NULL unless it follows the start. Release 1.2 moves a start without its end."""
+"""The end, or NULL unless it follows the start. A stored start may have moved past its end."""
 
 SCHEMA = Schema("ends", [ends], Path(__file__).parent / "end_revisions")
