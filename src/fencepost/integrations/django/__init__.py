@@ -7,7 +7,7 @@ Django loads ``apps``, ``checks``, ``cache``, ``models``, ``fields`` and ``manag
 children run ``worker_child``. ``orm`` describes like models, ``receivers`` follows their writes,
 and ``db`` follows connections. ``clients`` and ``locations`` read the settings. ``outages``,
 ``translation`` and ``errors`` handle server failures, and ``undocumented`` holds Django's private
-attributes.
+attributes. ``like_signals`` is the path of ``LikeQuerySet`` in migrations and pickles.
 """
 
 from typing import TYPE_CHECKING

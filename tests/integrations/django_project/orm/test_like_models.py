@@ -17,7 +17,6 @@ from django.db.models import F
 from django.forms import inlineformset_factory
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
-from support.defaults import original_defaults
 
 from fencepost import OutcomeUnknown, Refused
 from fencepost.integrations.django.apps import create_tables
@@ -259,8 +258,7 @@ def test_deleting_items_and_users_calls_the_hook_once_per_like(site):
 
 
 @on_every_database
-def test_old_code_may_keep_writing_through_the_orm(site, configure):
-    configure(FENCEPOST={**settings.FENCEPOST, "DEFAULTS": "0.5"})
+def test_own_code_may_keep_writing_through_the_orm(site):
     (ann, bob), story = site.people(2), site.Story.objects.create()
 
     def shown():
@@ -282,8 +280,9 @@ def test_old_code_may_keep_writing_through_the_orm(site, configure):
 
 
 @on_sqlite
-@original_defaults
-def test_code_that_adjusts_the_count_itself_stays_right_without_the_new_defaults(site):
+def test_code_that_adjusts_the_count_itself_stays_right_without_recount(site, configure):
+    votes = settings.FENCEPOST["LIKES"]["votes"] | {"RECOUNT": False}
+    configure(FENCEPOST=settings.FENCEPOST | {"LIKES": {"votes": votes}})
     [ann], story = site.people(1), site.Story.objects.create()
     vote = site.Vote.objects.create(story=story, user_id=ann, value=1)
     site.Story.objects.update(upvotes=F("upvotes") + 1)
@@ -315,17 +314,18 @@ async def test_async_api_runs_the_hook(site):
 
 @on_sqlite
 @pytest.mark.parametrize("likes_first", [True, False])
-def test_loaddata_recounts(site, tmp_path, likes_first):
+@pytest.mark.parametrize(("stated", "count"), [(0, 1), (1, 1), (7, 7)])
+def test_loaddata_raises_a_count_to_its_rows(site, tmp_path, likes_first, stated, count):
     (ann,), story = site.people(1), site.Story.objects.create()
     assert get_likes("votes").status(story.pk).count == 0
     rows = [
-        {"model": "legacy.story", "pk": story.pk, "fields": {"upvotes": 7}},
+        {"model": "legacy.story", "pk": story.pk, "fields": {"upvotes": stated}},
         {"model": "legacy.vote", "pk": 1, "fields": {"story": story.pk, "user": ann, "value": 1}},
     ]
     (tmp_path / "rows.json").write_text(json.dumps(rows[::-1] if likes_first else rows))
     call_command("loaddata", tmp_path / "rows.json", verbosity=0)
-    assert get_likes("votes").status(story.pk, ann) == LikeStatus(True, 1)
-    assert site.Story.objects.get().upvotes == 1
+    assert get_likes("votes").status(story.pk, ann) == LikeStatus(True, count)
+    assert site.Story.objects.get().upvotes == count
 
 
 @on_sqlite

@@ -29,6 +29,8 @@ class Answer(models.Model):
     total = LikeCountField()
     like_count = models.IntegerField(default=0)
     stars = GenericRelation(Star)
+    voters = models.ManyToManyField(Reader, through="Vote", related_name="voted")
+    raters = models.ManyToManyField(Reader, through="Thumb", related_name="rated")
 
 
 class Row(models.Model):

@@ -91,6 +91,15 @@ def test_cascade_corrects_pages_and_columns_without_the_hook(chat):
     assert chat.reported == []
 
 
+def test_cascades_keep_imported_totals(chat):
+    chat.start()
+    chat.Message.objects.update(total=F("total") + 100 * F("pk"))
+    chat.Account.objects.get(pk=1).delete()  # It reaches each like through two keys.
+    assert chat.totals()[1] == [101, 201]
+    chat.Sticker.objects.all().delete()
+    assert chat.totals()[1] == [100, 200]
+
+
 @on_sqlite
 def test_control_without_the_receivers_leaves_both_wrong(chat, monkeypatch):
     monkeypatch.setattr(third_keys, "keys_of", lambda schema: [])
@@ -115,7 +124,7 @@ def test_recount_waits_for_likes_that_django_deletes_last(chat, monkeypatch, wai
 
     chat.start()
     if not waits:
-        monkeypatch.setattr(deletion_batches, "postpone", lambda work, items: work(items))
+        monkeypatch.setattr(deletion_batches, "postpone", lambda work: work())
     post_delete.connect(receiver, chat.Reaction)
     try:
         chat.Membership.objects.get(pk=1).delete()
@@ -132,7 +141,7 @@ def test_receiver_that_subtracts_the_likes_keeps_working(chat, monkeypatch, wait
 
     chat.start()
     if not waits:
-        monkeypatch.setattr(deletion_batches, "postpone", lambda work, items: work(items))
+        monkeypatch.setattr(deletion_batches, "postpone", lambda work: work())
     post_delete.connect(subtract, chat.Sticker)
     try:
         chat.Sticker.objects.get(pk=1).delete()
@@ -237,24 +246,26 @@ def test_signal_of_another_thread_runs_no_postponed_callback(chat):
     collector = Collector("default")
     collector.collect([sticker])
     with deletion_batches._postponing(collector):
-        deletion_batches.postpone(ran.append, {1})
+        deletion_batches.postpone(lambda: ran.append(1))
         Context().run(post_delete.send, chat.Sticker, instance=sticker, using="default")
     assert ran == []
 
 
 @on_sqlite
-def test_receiver_may_delete_a_sticker_before_its_user(chat):
+@pytest.mark.parametrize("imported", [0, 500])
+def test_receiver_may_delete_a_sticker_before_its_user(chat, imported):
     def clean_up(**_):
         chat.Sticker.objects.get(pk=2).delete()
 
     chat.start()
     chat.Membership.objects.update(account_id=2)
+    chat.Message.objects.update(total=F("total") + imported)
     pre_delete.connect(clean_up, chat.Account)
     try:
         chat.Account.objects.get(pk=1).delete()
     finally:
         pre_delete.disconnect(clean_up, chat.Account)
-    assert chat.totals() == ([0, 0], [0, 0])
+    assert chat.totals() == ([0, 0], [imported, imported])
 
 
 @on_servers

@@ -1,0 +1,418 @@
+"""An ORM edit moves a total by its difference, and keeps the part that has no rows."""
+
+import contextlib
+import json
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.conf import settings
+from django.core import serializers
+from django.core.management import call_command
+from django.db import connection, connections, transaction
+from django.db.models import F, Subquery
+from django.db.models.signals import post_save, pre_delete, pre_save
+
+from fencepost.integrations.django.likes import cache_of, get_likes, store_of
+from fencepost.integrations.django.orm.like_models import LikeModels
+from fencepost.integrations.django.receivers import surplus
+from integrations.django_project.forum.models import Member, Post
+from integrations.django_project.like_site import (
+    counts,
+    liked_post,
+    members,
+    on_every_database,
+    on_servers,
+    on_sqlite,
+)
+from integrations.django_project.likes.test_reactions import OPTIONS, model, site
+
+__all__ = ["site"]
+IMPORTED = 500
+AS_LIKES = {"KIND": ..., "COUNTS": ..., "SCORE": ..., "ON_UNLIKE": ..., "COUNT": "ups"}
+SHAPES = list(product(["votes", "thumbs"], ["likes", "reactions"]))
+
+
+class Answers:
+    """Two answers with imported totals. ``Vote`` is an ``AbstractLike``, and ``Thumb`` is not."""
+
+    def __init__(self, site, shape, cache="reactions", **changes):
+        self.site = site
+        self.field, up = ("value", 1) if shape == "votes" else ("is_up", True)
+        self.has_kinds = cache == "reactions"
+        if not self.has_kinds:
+            changes = AS_LIKES | {"WHERE": {self.field: up}} | changes
+        site.start(shape)
+        site.declare(shape, ON_FLUSH=..., **changes)
+        self.rows = site.rows
+        self.up, self.down = {self.field: site.up}, {self.field: site.down}
+        self.first, self.second = site.answer, model("Answer").objects.create()
+        self.voters = self.first.voters if shape == "votes" else self.first.raters
+        model("Answer").objects.update(ups=IMPORTED, downs=30, total=IMPORTED + 30, score=-7)
+
+    def totals(self):
+        stored = model("Answer").objects.order_by("pk")
+        return list(stored.values_list("ups", "downs", "total", "score"))
+
+    def expected(self, answer):
+        rows = self.rows.filter(answer=answer)
+        ups, downs = rows.filter(**self.up).count(), rows.filter(**self.down).count()
+        if not self.has_kinds:
+            return IMPORTED + ups, 30, IMPORTED + 30, -7
+        score = ups * self.site.up + downs * self.site.down - 7
+        return IMPORTED + ups, 30 + downs, IMPORTED + 30 + ups + downs, score
+
+    def are_right(self):
+        return self.totals() == [self.expected(self.first), self.expected(self.second)]
+
+    def add(self, user):
+        return self.rows.create(answer=self.first, user=user, **self.up)
+
+    def edits(self):
+        """Make each kind of edit, and yield its name."""
+        ann, bob, cy = self.site.readers
+        rows, second = self.rows, self.second
+        row = self.add(ann)
+        yield "create"
+        row.save()
+        yield "unchanged save"
+        for name, value in (self.down | {"answer": second}).items():
+            before = getattr(row, name)
+            for each in value, before:
+                setattr(row, name, each)
+                row.save()
+                yield f"save of {name}"
+        async_to_sync(row.adelete)()
+        yield "delete"
+        self.voters.add(ann, bob, through_defaults=self.up)
+        yield "add"
+        self.voters.remove(ann)
+        yield "remove"
+        self.voters.set([ann, cy], through_defaults=self.up)
+        yield "set"
+        rows.filter(user=cy).delete()
+        yield "delete of a queryset"
+        self.voters.clear()
+        yield "clear"
+        if self.field == "value":
+            yield from self._bulk_edits()
+        self.add(bob)
+        yield "second create"
+
+    def _bulk_edits(self):
+        rows, first, second = self.rows, self.first, self.second
+        rows.bulk_create(rows.model(answer=first, user=each, value=1) for each in self.site.readers)
+        yield "bulk_create"
+        rows.filter(user=self.site.readers[0]).update(value=-1)
+        yield "update of the kind"
+        first_id = model("Answer").objects.filter(pk=first.pk).values("pk")
+        for target in second, F("answer") - 1, str(second.pk), Subquery(first_id):
+            rows.update(**{"answer_id" if isinstance(target, str) else "answer": target})
+            yield f"update to {target}"
+        row = rows.filter(value=1).first()
+        row.answer = second
+        rows.bulk_update([row], ["answer"])
+        yield "bulk_update"
+        row.answer = first
+        key = {} if connection.vendor == "mysql" else {"unique_fields": ["id"]}
+        rows.bulk_create([row], update_conflicts=True, update_fields=["answer"], **key)
+        yield "upsert"
+        rows.all().delete()
+        yield "delete of all"
+
+
+@contextlib.contextmanager
+def receiving(signal, sender, receiver):
+    signal.connect(receiver, sender)
+    try:
+        yield
+    finally:
+        signal.disconnect(receiver, sender)
+
+
+def elsewhere(work):
+    """Call a function with another connection."""
+
+    def run():
+        try:
+            return work()
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(run).result()
+
+
+@on_every_database
+@pytest.mark.parametrize(("shape", "cache"), SHAPES)
+def test_each_edit_moves_the_totals_by_its_difference(site, shape, cache):
+    answers = Answers(site, shape, cache)
+    for edit in answers.edits():
+        assert answers.are_right(), edit
+        if cache == "likes":
+            assert cache_of("qa").status(answers.first).count == answers.totals()[0][0], edit
+    site.readers[1].delete()
+    assert answers.are_right()
+
+
+@on_sqlite
+def test_control_recount_erases_the_imported_totals(site, monkeypatch):
+    answers = Answers(site, "votes")
+    monkeypatch.setattr(LikeModels, "surplus", lambda _, ids, *__: dict.fromkeys(ids, (0,) * 4))
+    answers.add(site.readers[0])
+    assert answers.totals()[0] == (1, 0, 1, 1)
+
+
+@on_sqlite
+@pytest.mark.parametrize(("shape", "cache"), SHAPES)
+def test_no_edit_changes_a_total_without_recount(site, shape, cache):
+    answers = Answers(site, shape, cache, RECOUNT=False)
+    imported = answers.totals()
+    for edit in answers.edits():
+        assert answers.totals() == imported, edit
+        status = cache_of("qa").status(answers.first, site.readers[0])
+        rows = answers.rows.filter(answer=answers.first, user=site.readers[0], **answers.up)
+        is_shown = site.up in status.mine if answers.has_kinds else status.liked
+        assert is_shown == rows.exists(), edit
+        cache_of("qa").preload([answers.first])
+
+
+@on_every_database
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("recount", [True, False])
+def test_many_to_many_field_with_its_own_model(configure, recount):
+    entry = settings.FENCEPOST["LIKES"]["posts"] | {"RECOUNT": recount}
+    configure(FENCEPOST=settings.FENCEPOST | {"LIKES": {"posts": entry}})
+    post, other = (Post.objects.create(like_count=IMPORTED) for _ in range(2))
+    ann, bob = members(2)
+    rows = Post.fans.through.objects
+    for edit, number in [
+        (lambda: post.fans.add(ann, bob), 2),
+        (lambda: post.fans.add(ann), 2),
+        (lambda: ann.post_set.remove(post), 1),
+        (lambda: post.fans.set([ann]), 1),
+        (lambda: rows.update(post=other), 0),
+        (lambda: rows.update(post=post), 1),
+        (lambda: rows.create(post=post, member=bob), 2),
+        (lambda: rows.first().delete(), 1),
+        (post.fans.clear, 0),
+    ]:
+        edit()
+        total = IMPORTED + number * recount
+        assert counts(post) == (total, total, number)
+    assert counts(other) == (IMPORTED, IMPORTED, 0)
+
+
+@on_every_database
+def test_update_moves_a_generic_like_to_another_kind_of_item(site):
+    _, answer, (ann, *_) = site.start("stars")
+    model("Answer").objects.update(ups=IMPORTED)
+    schema = LikeModels("qa")
+    kind = schema.conditions()["content_type_id"]
+    site.create(ann, 3)
+    rows = site.rows.all()
+    assert schema.items_after(rows, {"object_id": "7"}) == {7}
+    assert schema.items_after(rows, {"content_type_id": kind + 1, "object_id": "text"}) == set()
+    rows.update(content_type_id=kind + 1)
+    assert schema.items_after(rows, {"content_type": kind}) == {answer.pk}
+
+
+@on_sqlite
+def test_count_below_its_rows_rises_to_them(site):
+    answers = Answers(site, "thumbs", "likes")
+    ann, bob, _ = site.readers
+    answers.add(ann)
+    model("Answer").objects.update(ups=0)
+    answers.add(bob)
+    assert answers.totals()[0][0] == 2
+
+
+@on_sqlite
+@pytest.mark.parametrize("shape", ["votes", "thumbs"])
+def test_receiver_may_turn_a_row_into_a_like(site, shape):
+    answers = Answers(site, shape, "likes")
+
+    def approve(instance, **_):
+        vars(instance).update(answers.up)
+
+    with receiving(pre_save, answers.rows.model, approve):
+        answers.rows.create(answer=answers.first, user=site.readers[0], **answers.down)
+    assert answers.totals()[0][0] == IMPORTED + 1
+
+
+@on_sqlite
+@pytest.mark.parametrize("shape", ["votes", "thumbs"])
+def test_like_that_a_receiver_saves_again_counts_once(site, shape):
+    def save_again(instance, created, **_):
+        if created:
+            instance.save()
+
+    answers = Answers(site, shape)
+    with receiving(post_save, answers.rows.model, save_again):
+        answers.add(site.readers[0])
+    assert answers.are_right()
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("shape", "excludes"), [("votes", True), ("thumbs", True), ("votes", False)], ids=str
+)
+def test_like_that_a_receiver_deletes_with_its_user_is_subtracted_once(
+    site, monkeypatch, shape, excludes
+):
+    answers = Answers(site, shape)
+    for reader in site.readers:
+        answers.add(reader)
+    if not excludes:  # The control.
+        monkeypatch.setattr(surplus, "leaving_users", lambda schema: set())
+
+    def clean_up(instance, **_):
+        answers.rows.filter(user=instance).delete()
+
+    with receiving(pre_delete, model("Reader"), clean_up):
+        site.readers[0].delete()
+    assert answers.are_right() == excludes
+
+
+@on_servers
+def test_plain_save_commits_its_row_with_its_count_and_before_its_receivers(site):
+    answers = Answers(site, "thumbs")
+    seen = []
+
+    def look():
+        return answers.rows.count(), answers.are_right(), store_of("qa").can_lock([site.answer.pk])
+
+    def after_insert(execute, sql, *details):
+        result = execute(sql, *details)
+        if sql.startswith("INSERT"):
+            seen.append(elsewhere(look))
+        return result
+
+    with (
+        connection.execute_wrapper(after_insert),
+        receiving(post_save, answers.rows.model, lambda **_: seen.append(elsewhere(look))),
+    ):
+        answers.add(site.readers[0])
+    assert seen == [(0, True, False), (1, True, True)]
+
+
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+@pytest.mark.parametrize("locks", [True, pytest.param(False, id="control")])
+def test_edits_under_repeatable_read_count_a_concurrent_like_once(
+    site, connect_database, database_url, monkeypatch, locks
+):
+    connect_database(database_url, isolation_level="repeatable read")
+    answers = Answers(site, "votes")
+    ann, bob, cy = site.readers
+    if not locks:
+        monkeypatch.setattr(LikeModels, "_reads_old_snapshot", lambda _: False)
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")
+        if cursor.fetchone():  # It would reject the transaction. MySQL has no such check.
+            cursor.execute("SET innodb_snapshot_isolation = OFF")
+    with transaction.atomic():
+        assert not answers.rows.exists()  # This takes the snapshot.
+        elsewhere(lambda: answers.add(ann))
+        answers.add(bob)
+        answers.add(cy)
+    assert answers.are_right() == locks
+
+
+@on_sqlite
+def test_edit_takes_the_write_lock_of_sqlite_before_it_reads(site):
+    """A transaction that has read cannot wait for that lock."""
+    answers = Answers(site, "thumbs")
+    statements = []
+
+    def record(execute, sql, *details):
+        if connection.in_atomic_block:
+            statements.append(sql.split()[0])
+        return execute(sql, *details)
+
+    with connection.execute_wrapper(record):
+        answers.add(site.readers[0])
+    assert statements == ["UPDATE", "SELECT", "INSERT", "UPDATE"]
+
+
+def reload(tmp_path, *groups):
+    """Dump the objects, delete them, and load each group with a command of its own."""
+    dumps = [serializers.serialize("json", group) for group in groups]
+    for group in groups:
+        for each in group:
+            type(each).objects.filter(pk=each.pk).delete()
+    for dump in dumps:
+        (tmp_path / "dump.json").write_text(dump)
+        call_command("loaddata", tmp_path / "dump.json", verbosity=0)
+
+
+@on_sqlite
+@pytest.mark.parametrize("shape", ["votes", "thumbs"])
+@pytest.mark.parametrize("imported", [0, IMPORTED])
+def test_dump_keeps_its_totals_in_any_order(site, tmp_path, shape, imported):
+    answers = Answers(site, shape)
+    model("Answer").objects.update(ups=imported, downs=0, total=imported, score=imported)
+    for reader, kind in zip(site.readers, (site.up, site.up, site.down), strict=True):
+        site.create(reader, kind)
+    dumped = answers.totals()
+    items, rows = [*model("Answer").objects.all()], [*answers.rows.order_by("pk")]
+    for groups in [items + rows], [rows + items], [items, rows]:
+        reload(tmp_path, *groups)
+        assert answers.totals() == dumped
+
+
+@on_sqlite
+@pytest.mark.parametrize("remembers", [True, pytest.param(False, id="control")])
+def test_dump_keeps_a_starting_score_that_equals_its_first_vote(
+    site, tmp_path, monkeypatch, remembers
+):
+    _, _, (ann, bob, _) = site.start("votes", COUNT=..., COUNTS=..., OPTIONS=OPTIONS)
+    if not remembers:
+        monkeypatch.setattr(surplus, "_stated_items", lambda schema: set())
+    model("Answer").objects.update(score=1)
+    rows = [site.create(ann, 1), site.create(bob, -1)]
+    reload(tmp_path, [model("Answer").objects.get(), *rows])
+    assert site.columns()[-1] == int(remembers)
+
+
+@on_sqlite
+@pytest.mark.parametrize("likes_first", [True, False])
+def test_fixture_without_totals_gets_them_from_its_rows(site, tmp_path, likes_first):
+    _, answer, readers = site.start("votes")
+    votes = [
+        {
+            "answer": answer.pk,
+            "user": str(reader.pk),
+            "value": value,
+            "changed": "2020-01-01 00:00Z",
+        }
+        for reader, value in zip(readers, (1, -1, -1), strict=True)
+    ]
+    rows = [{"model": "qa.answer", "pk": answer.pk, "fields": {}}]
+    rows += [{"model": "qa.vote", "fields": fields} for fields in votes]
+    (tmp_path / "rows.json").write_text(json.dumps(rows[::-1] if likes_first else rows))
+    call_command("loaddata", tmp_path / "rows.json", verbosity=0)
+    site.expect(1, 2)
+
+
+@on_sqlite
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("imported", [0, IMPORTED])
+def test_dump_of_a_many_to_many_field_keeps_its_count(tmp_path, imported):
+    post = liked_post(members(2), like_count=imported)
+    reload(tmp_path, [Post.objects.get()])
+    assert counts(post) == (imported + 2, imported + 2, 2)
+    get_likes("posts").like(post, Member.objects.create(), durability="committed")
+    call_command("loaddata", tmp_path / "dump.json", verbosity=0)  # This removes the new like.
+    assert counts(post) == (imported + 2, imported + 2, 2)
+    post.fans.add(Member.objects.create())
+    assert counts(post) == (imported + 3, imported + 3, 3)
+
+
+@on_sqlite
+@pytest.mark.usefixtures("database")
+def test_control_rows_of_a_dump_count_twice_as_ordinary_edits(tmp_path, monkeypatch):
+    monkeypatch.setattr(surplus, "_after_fixture_rows", lambda schema, before: before)
+    post = liked_post(members(2))
+    reload(tmp_path, [Post.objects.get()])
+    assert counts(post) == (4, 4, 2)
