@@ -1,9 +1,15 @@
 """Only values that this project signed for a key are unpickled."""
 
 import pickle
+import sys
+import zlib
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+
+from fencepost.integrations.django.cache import serializer
+from fencepost.likes import Page
 
 DAMAGE = {
     "unsigned": lambda own, other: pickle.dumps("value"),
@@ -46,3 +52,19 @@ def test_add_respects_a_value_that_was_signed_with_a_newer_key(cache, configure)
     assert cache.add("mutex", "new process")
     configure(SECRET_KEY="first", SECRET_KEY_FALLBACKS=[])
     assert (cache.add("mutex", "old process"), cache.get("mutex")) == (False, None)
+
+
+@pytest.mark.parametrize("compressor", [None, zlib])
+@pytest.mark.parametrize(
+    ("module", "is_found"), [("fencepost.likes.lists", True), ("shop.likes.lists", False)]
+)
+def test_result_of_fencepost_is_read_after_its_private_module_has_moved(
+    monkeypatch, compressor, module, is_found
+):
+    page = Page([7] * 300, "next")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Page, "__module__", module)
+        for name in (module.partition(".")[0], module):
+            earlier.setitem(sys.modules, name, sys.modules.get(name, SimpleNamespace(Page=Page)))
+        stored = serializer.dumps("k", page, compressor)
+    assert serializer.loads("k", stored, "miss") == (page if is_found else "miss")
