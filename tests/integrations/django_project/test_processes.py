@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from support import preloaded
-from support.releases import release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.servers.ports import free_port
 from support.until import until_sync
 
@@ -117,12 +117,12 @@ def test_previous_release_shares_the_cache_and_the_queue(start, make_cache, tmp_
     cache = make_cache(OPTIONS={"COMPRESSOR": "zlib"})
     cache.set_many({"small": "new", "large": "x" * 9000, "deleted": 1})
     cache.delete("deleted")
-    code = f"""{ENQUEUE}
+    code = f"""import conf; conf.FENCEPOST["DEFAULTS"] = "1.0"; {ENQUEUE}
 assert web.cache.get_many(["small", "large", "deleted"]) == dict(small="new", large="x" * 9000)
 assert not web.cache.lock("k").acquire(blocking=False)
 assert web.cache.add("deleted", "old")"""
     with cache.lock("k", timeout=100):
-        assert start("-c", code, env=release_env("dcda952")).wait(100) == 0
+        assert start("-c", code, env=release_env(PREVIOUS_RELEASE)).wait(100) == 0
     assert cache.get("deleted") == "old"
     assert start("-m", "django", "fencepost_worker", "--burst").wait(100) == 0
     assert (tmp_path / "version-1").exists()

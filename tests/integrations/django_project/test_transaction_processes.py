@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from support.releases import ALL_RELEASES, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 
 SITE = """
 import sys, django
@@ -115,6 +115,7 @@ def test_each_greenlet_has_its_own_transaction_without_the_integration(
 
 
 def test_last_release_shares_the_entries_of_an_open_transaction(server_url, namespace, tmp_path):
-    path = release_env(ALL_RELEASES["1.0.0rc2"])["PYTHONPATH"]
-    names = f"import os; SITE = {SITE!r}; OLD = os.environ | {{'PYTHONPATH': {path!r}}}"
+    path = release_env(PREVIOUS_RELEASE)["PYTHONPATH"]
+    site = SITE.replace("namespace=", 'defaults="1.0", namespace=')
+    names = f"import os; SITE = {site!r}; OLD = os.environ | {{'PYTHONPATH': {path!r}}}"
     run(names + SITE + BESIDE, server_url, namespace, tmp_path / "site.db")

@@ -34,6 +34,7 @@ CHANGES = {
 @pytest.fixture(autouse=True)
 def own_server(configure, monkeypatch):
     monkeypatch.setattr(clients, "_GRACE", 0.01)
+    missed._forget_reads()  # An earlier test's failed read would make a set a refill.
     with ServerProcess("valkey", aof="always") as own_server:
         configure(FENCEPOST={"LOCATION": own_server.unix_url})
         yield own_server
@@ -93,45 +94,42 @@ READS = {
 
 
 @pytest.fixture
-def newest(own_server, configure, make_cache):
-    configure(FENCEPOST={"LOCATION": own_server.unix_url, "DEFAULTS": "0.5"})
-    cache = make_cache(OPTIONS={"IGNORE_EXCEPTIONS": True})
-    cache.set("k", "stored")
+def stopped(own_server, lenient):
+    """A cache whose server has stored a value, and has then been killed."""
+    lenient.set("k", "stored")
     own_server.kill()
-    return cache
+    return lenient
 
 
 @pytest.mark.parametrize("read", READS)
-def test_failed_refill_keeps_the_stored_value(own_server, newest, read):
-    READS[read](newest)
-    newest.set("k", "refill")
+def test_failed_refill_keeps_the_stored_value(own_server, stopped, read):
+    READS[read](stopped)
+    stopped.set("k", "refill")
     recover(own_server)
-    assert newest.get("k") == "stored"
+    assert stopped.get("k") == "stored"
 
 
-async def test_failed_refill_of_a_task_keeps_the_stored_value(own_server, newest):
-    await newest.aget("k")
-    await newest.aset("k", "refill")
+async def test_failed_refill_of_a_task_keeps_the_stored_value(own_server, stopped):
+    await stopped.aget("k")
+    await stopped.aset("k", "refill")
     recover(own_server)
-    assert newest.get("k") == "stored"
+    assert stopped.get("k") == "stored"
 
 
-@pytest.mark.parametrize("case", ["other thread", "next request", "second set", "no switch"])
-def test_control_other_failed_sets_delete_the_value(own_server, newest, make_cache, case):
-    if case == "no switch":
-        newest = make_cache(OPTIONS={"IGNORE_EXCEPTIONS": True, "INVALIDATE_REFILLS": True})
+@pytest.mark.parametrize("case", ["other thread", "next request", "second set"])
+def test_control_other_failed_sets_delete_the_value(own_server, stopped, case):
     if case == "other thread":
         with ThreadPoolExecutor(1) as thread:
-            thread.submit(newest.get, "k").result()
+            thread.submit(stopped.get, "k").result()
     else:
-        newest.get("k")
+        stopped.get("k")
     if case == "next request":
         request_started.send(None)
     elif case == "second set":
-        newest.set("k", "refill")
-    newest.set("k", "new")
+        stopped.set("k", "refill")
+    stopped.set("k", "new")
     recover(own_server)
-    assert newest.get("k") is None
+    assert stopped.get("k") is None
 
 
 def test_owed_key_is_not_read_while_its_deletion_keeps_failing(lenient):

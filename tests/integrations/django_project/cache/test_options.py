@@ -31,10 +31,10 @@ def test_settings_of_other_backends_are_understood(make_cache, server, namespace
 
 @pytest.mark.parametrize(
     "options",
-    [{"leese": 1}, {"lease": 0}, {"thread_local_keys": "yes"}, {"budget": -1}, {"SENTINELS": []}],
+    [{"leese": 1}, {"lease": 0}, {"thread_local_keys": "yes"}, {"timeout": -1}, {"SENTINELS": []}],
 )
 def test_invalid_options_are_named(make_cache, options):
-    with pytest.raises(ImproperlyConfigured, match=next(iter(options)).lower()):
+    with pytest.raises(ImproperlyConfigured, match=f"(?i){next(iter(options))}"):
         make_cache(OPTIONS=options)
 
 
@@ -45,14 +45,6 @@ def test_server_defaults_to_the_environment(configure, monkeypatch, server_url):
         get_client()
     monkeypatch.setenv("FENCEPOST_URL", server_url)
     assert get_client().command("ECHO", "hello") == b"hello"
-
-
-def test_both_names_of_the_defaults_share_a_client(configure, server_url):
-    def client(version):
-        configure(FENCEPOST={"LOCATION": server_url, "DEFAULTS": version})
-        return get_client()
-
-    assert client("1.0") is client("0.8") is not client("0.5")
 
 
 def test_threads_and_event_loops_share_the_clients(cache):
@@ -66,12 +58,12 @@ def test_threads_and_event_loops_share_the_clients(cache):
 
 async def test_outage_raises_unless_it_is_ignored(make_cache, tmp_path):
     location = f"unix://{tmp_path}/s"
-    strict = make_cache(LOCATION=location, OPTIONS={"budget": 0.05})
+    strict = make_cache(LOCATION=location, OPTIONS={"timeout": 0.05})
     with pytest.raises(Unavailable):
         strict.get("k")
     with pytest.raises(Unavailable):
         await strict.aset("k", 1)
-    cache = make_cache(LOCATION=location, OPTIONS={"budget": 0.05, "IGNORE_EXCEPTIONS": True})
+    cache = make_cache(LOCATION=location, OPTIONS={"timeout": 0.05, "IGNORE_EXCEPTIONS": True})
     assert cache.get("k", 5) == await cache.aget("k", 5) == 5
     assert cache.set_many({"k": 1}) == ["k"]
     assert cache.get_or_set("k", lambda: 6) == await cache.aget_or_set("k", lambda: 6) == 6
@@ -90,15 +82,6 @@ def test_errors_of_the_callable_are_never_ignored(make_cache):
 
     with pytest.raises(Unavailable, match="another server"):
         make_cache(OPTIONS={"IGNORE_EXCEPTIONS": True}).get_or_set("k", load)
-
-
-def test_defaults_cover_the_clients_and_every_cache_backend(configure, make_cache, server):
-    configure(FENCEPOST={"LOCATION": server.url, "DEFAULTS": "0.5"})
-    assert get_client().defaults.version == "0.5"
-    assert make_cache(LOCATION=server.unix_url)._native.defaults.version == "0.5"
-    configure(FENCEPOST={"LOCATION": server.url, "DEFAULTS": 0.5})
-    with pytest.raises(ImproperlyConfigured, match="DEFAULTS"):
-        get_client()
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ def like_saved_through_the_orm(check):
     expect("items and counts", others, check.model.item_rows()[:-1])
     expect("the count of another item", last[:2], (4, 7))
     check.do("status", 2, DEE)
-    check.cache.repair()
+    check.cache.repair(erase=True)
 
 
 @EDITS.case()

@@ -23,7 +23,7 @@ from fencepost.integrations.django.cache import changes, get_or_set
 from fencepost.observe import Refresh
 from fencepost.wire.cluster.slots import slot_of
 from integrations.django_project.forum.models import Member
-from support.releases import ALL_RELEASES, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.servers.cluster import ClusterProcess
 from support.until import until_sync
 
@@ -258,15 +258,15 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.integrations.django.cache.protocol import delete_matching
 
-with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60, defaults="1.0") as client:
     client.cache("c").clear()
     run_sync(delete_matching(client.port, f"{client.namespace}:django:*"))
 """
 
 
-def test_clear_of_an_earlier_release_rejects(cache, native, server_url):
+def test_clear_of_the_previous_release_rejects(cache, native, server_url):
     command = [sys.executable, "-c", EARLIER_CLEAR, server_url, get_client().namespace]
-    env = release_env(ALL_RELEASES["0.10.1"])
+    env = release_env(PREVIOUS_RELEASE)
     with request_that_has_read():
         elsewhere(clear_prefixes, cache, native, "cart:")
         subprocess.run(command, env=env, check=True, timeout=120)

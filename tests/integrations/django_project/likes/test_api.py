@@ -53,7 +53,7 @@ def test_deleted_user_does_not_block_other_likes(database):
     Member.objects.filter(pk=ann.pk)._raw_delete("default")  # This sends no signal.
     likes.drain(60)
     post.refresh_from_db()
-    assert (post.like_count, list(post.fans.all()), len(likes.poison())) == (1, [bob], 1)
+    assert (post.like_count, list(post.fans.all()), len(likes.dead_letters())) == (1, [bob], 1)
 
 
 @pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
@@ -121,11 +121,10 @@ def test_new_object_keeps_an_explicit_count_but_its_copy_does_not(database):
     assert Post.objects.get(pk=post.pk).like_count == 0
 
 
-def test_copy_of_an_object_that_an_earlier_release_pickled_starts_at_zero(database):
+def test_copy_of_an_object_whose_pickle_has_one_key_for_all_counts_starts_at_zero(database):
     Post.objects.create(author=Member.objects.create(), like_count=5)
     post = Post.objects.get()
-    assert post._state.counted_pk == post.pk
-    del post._state.counted_pk_like_count  # 0.10 pickled only the attribute above.
+    post._state.counted_pk = vars(post._state).pop("counted_pk_like_count")
     post.pk = None
     post._state.adding = True
     post.save()

@@ -1,4 +1,4 @@
-"""The system checks speak before a total is lost, and advise a unique key that suits the table."""
+"""The system checks report a total that differs from its rows, and advise a unique key that suits the table."""
 
 import contextlib
 import re
@@ -56,8 +56,8 @@ def test_migrate_reports_an_imported_total(site, declare, capsys):
     output = capsys.readouterr().err
     assert all(word in output for word in ('"KEEP_TOTALS": True', "WHERE", "likes repair qa"))
     assert not re.search(r"keep_totals|where=|repair\(\)", output)
-    site.create(site.readers[1], 1)  # This is the loss that the message announces.
-    assert site.columns()[0] == 2
+    site.create(site.readers[1], 1)
+    assert site.columns()[0] == 5315
 
 
 @on_sqlite

@@ -95,7 +95,7 @@ def observe(cache, schema, items, users):
     read("cached, and then changed in SQL")
     results["audit"] = {*cache.audit().differences}
     models.QuerySet(schema.model).bulk_create(removed)
-    results["repair"] = {*cache.repair().differences}
+    results["repair"] = {*cache.repair(erase=True).differences}
     results["counts"] = sorted(schema.items(items).values_list(schema.count_or_zero(), flat=True))
     read("repaired")
     if schema.kinds is None:

@@ -90,10 +90,10 @@ def test_child_repairs_only_its_own_rows(declare):
         assert f"{field} is 7" in note
         for store in reversed(STORES):
             with store():
-                report = cache_of(name).repair()
+                report = cache_of(name).repair(erase=True)
                 assert [each.item for each in report.differences] == [item.pk]
                 assert stored(item, other, field=field) == [1, 3]
-        assert cache_of(name).repair(sample=5).differences == ()
+        assert cache_of(name).repair(sample=5, erase=True).differences == ()
 
 
 @on_sqlite
@@ -103,7 +103,7 @@ def test_control_without_the_filter_erases_the_count_of_a_sibling(declare, monke
     photo = create("Photo")
     set_counts(photo, like_count=3)
     assert len(drift_notes()) == 1
-    call_command("fencepost_likes", "repair", "video", stdout=io.StringIO())
+    call_command("fencepost_likes", "repair", "video", "--erase", stdout=io.StringIO())
     assert stored(photo) == [0]
 
 
@@ -121,7 +121,7 @@ def test_click_with_the_id_of_a_sibling_causes_no_repair(declare):
     photo = create("Photo")
     set_counts(photo, like_count=3)
     cache_of("generic").like(photo.pk, 2)  # A repair includes each item with pending changes.
-    assert cache_of("generic").repair().differences == ()
+    assert cache_of("generic").repair(erase=True).differences == ()
     assert stored(photo) == [3]
 
 
@@ -139,8 +139,8 @@ def test_parent_repairs_only_the_rows_that_its_child_does_not_share(declare):
     assert len(drift_notes()) == 1
     for store in reversed(STORES):
         with store():
-            assert cache_of("video").repair().differences == ()
-            (difference,) = cache_of("by_slug").repair().differences
+            assert cache_of("video").repair(erase=True).differences == ()
+            (difference,) = cache_of("by_slug").repair(erase=True).differences
             assert difference.item == plain.slug
             assert stored(plain, video) == [1, 2]
 
@@ -152,7 +152,7 @@ def test_row_of_two_siblings_is_left_alone(declare):
     model("Video")(base_id=photo.pk).save_base(raw=True)
     create("Like", user=1, photo=photo)
     set_counts(photo, like_count=1)
-    assert cache_of("video").repair().differences == ()
+    assert cache_of("video").repair(erase=True).differences == ()
     assert stored(photo) == [1]
 
 
@@ -172,8 +172,8 @@ def test_proxies_share_a_count_and_only_their_cache_is_repaired(declare, trust_c
     set_counts(item, like_count=3)
     differences = drafts.audit().differences
     assert "heart" in {each.kind for each in differences}
-    assert not any("repair()" in each.explanation for each in differences)
-    drafts.repair()
+    assert not any("repair(" in each.explanation for each in differences)
+    drafts.repair(erase=True)
     assert drafts.status(item, 3).liked
     assert drafts.status(item).count == (3 if trust_count else 2)
     assert stored(item) == [3]
@@ -185,7 +185,7 @@ def test_fields_that_are_not_shared_are_still_repaired(declare):
     item = create("Draft")
     insert_like(1, draft=item)
     set_counts(item, ups=5, score=9)
-    (difference,) = cache_of("draft").repair().differences
+    (difference,) = cache_of("draft").repair(erase=True).differences
     assert "column score" in difference.explanation
     assert stored(item, field="ups") + stored(item, field="score") == [5, 1]
 
@@ -219,7 +219,7 @@ def test_child_with_its_own_primary_key_is_reported_and_spares_its_siblings(decl
     insert_like(1, song=song)
     insert_like(1, song=aligned)
     assert check_ids() == ["I004"]
-    cache_of("song").repair()
+    cache_of("song").repair(erase=True)
     assert stored(photo, aligned) == [3, 1]
 
 

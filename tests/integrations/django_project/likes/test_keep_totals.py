@@ -1,4 +1,4 @@
-"""``KEEP_TOTALS`` stops every recount, in the real store and in that of the test helpers."""
+"""With ``KEEP_TOTALS``, neither edits nor repairs change a total, also under the test helpers."""
 
 import contextlib
 import io
@@ -121,10 +121,10 @@ def test_command_and_cascade_through_a_third_key(site, keeps):
     call_command("fencepost_likes", "status", stdout=output)
     with contextlib.nullcontext() if keeps else pytest.raises(CommandError):
         call_command("fencepost_likes", "audit", stdout=output)
-    advice = [line for line in output.getvalue().splitlines() if "repair()" in line]
+    advice = [line for line in output.getvalue().splitlines() if "repair(erase=True)" in line]
     assert ["KEEP_TOTALS" in line for line in advice] == ([] if keeps else [True] * 4)
     badge.delete()
-    assert site.columns()[0] == (500 if keeps else 0)
+    assert site.columns()[0] == (500 if keeps else 499)
 
 
 @on_sqlite

@@ -198,7 +198,7 @@ def test_helper_saves_reactions_in_the_transaction_of_a_test(site, shape):
         assert cache.forget_user(bob) == 1
         assert +site.reported == {(answer.pk, newcomer.pk, site.down): 1}
         model("Answer").objects.update(score=7)
-        assert len(cache.repair().differences) == 1
+        assert len(cache.repair(erase=True).differences) == 1
         site.expect(0, 1)
         transaction.set_rollback(True)
     assert not site.rows.exists()
@@ -488,7 +488,7 @@ def test_command_lists_and_replays_dead_letters(site):
         call_command("fencepost_likes", "dead-letters", stdout=output)
     assert f'[2J") to {answer.pk} by {ann.pk}' in output.getvalue()
     site.rejected = None
-    for action in ("replay", "status", "preload", "audit", "finish-upgrade"):
+    for action in ("replay", "status", "preload", "audit"):
         call_command("fencepost_likes", action, stdout=output)
     assert "\x1b" not in output.getvalue()
     assert site.rows.get(user=ann).name == "\x1b[2J"
@@ -542,5 +542,4 @@ def test_optional_members_of_the_stores_are_found(site):
         adapter = StoreAdapter(store)
         assert not adapter.may_have_orphans
         assert adapter.likers_many == store.likers_many
-        assert callable(store.apply_defaults)
         assert kinds_of(store) is not None

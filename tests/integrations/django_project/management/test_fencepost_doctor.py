@@ -15,6 +15,7 @@ from django.db import connection, transaction
 from fencepost._core.keys import lock_keys
 from fencepost.cli import main
 from fencepost.integrations.django import get_client, outbox
+from fencepost.sql import gate  # noqa: F401  # The first call would add its table after migrate.
 from support.servers.valkey import ServerProcess
 
 CACHE = "fencepost.integrations.django.FencepostCache"
@@ -45,7 +46,7 @@ def test_undelivered_rows_fail_only_a_monitor():
     with connection.cursor() as cursor:
         cursor.execute("UPDATE fencepost_outbox SET at_ms = at_ms - 1800000")
     text, passed = doctor("--table", "forum_post")
-    assert passed
+    assert passed, text
     assert "manage.py fencepost_worker" in text.splitlines()[-2]
     text, passed = doctor("--strict", "--max-late", "5m", "--feature", "jobs", "--json")
     levels = [each["level"] for each in json.loads(text)["findings"] if each["check"] == "stuck"]

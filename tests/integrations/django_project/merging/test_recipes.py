@@ -263,7 +263,7 @@ def test_control_update_and_repair_is_wrong(site):
     with site.engine.begin() as db:
         db.execute(sa.delete(Like).where(Like.post_id == 1, Like.user_id.in_(["user2", "user5"])))
         db.execute(sa.update(Like).values(post_id=2))
-    site.likes.repair()
+    site.likes.repair(erase=True)
     assert move.wrong_parts() >= {"rows", "totals"}
     rows = site.read(sa.select(Like.post_id, Like.user_id))
     assert (2, "user3") in rows  # This like was withdrawn.

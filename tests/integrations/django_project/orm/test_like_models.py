@@ -514,7 +514,7 @@ def give_kudos(site, user):
     """Add a row for each kind of item, and two for stories that are then deleted."""
     [sharer] = site.people(1)
     add = partial(site.Kudos.objects.create, user_id=user)
-    add(story=site.Story.objects.create(upvotes=1), sharer_id=sharer)
+    add(story=site.Story.objects.create(), sharer_id=sharer)
     add(recipe=site.Recipe.objects.create(like_count=1))
     add(picture=site.Image.objects.create().pk)
     add(story=None)
