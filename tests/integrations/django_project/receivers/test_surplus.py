@@ -13,6 +13,7 @@ from django.core.management import call_command
 from django.db import connection, connections, transaction
 from django.db.models import F, Subquery
 from django.db.models.signals import post_save, pre_delete, pre_save
+from django.utils import timezone
 
 from fencepost.integrations.django.likes import cache_of, get_likes, store_of
 from fencepost.integrations.django.orm.like_models import LikeModels
@@ -205,9 +206,8 @@ def test_many_to_many_field_with_its_own_model(configure, recount):
 
 
 @on_every_database
-def test_update_moves_a_generic_like_to_another_kind_of_item(site):
+def test_update_of_a_generic_key_finds_only_the_items_of_its_cache(site):
     _, answer, (ann, *_) = site.start("stars")
-    model("Answer").objects.update(ups=IMPORTED)
     schema = LikeModels("qa")
     kind = schema.conditions()["content_type_id"]
     site.create(ann, 3)
@@ -359,6 +359,15 @@ def test_dump_keeps_its_totals_in_any_order(site, tmp_path, shape, imported):
     for groups in [items + rows], [rows + items], [items, rows]:
         reload(tmp_path, *groups)
         assert answers.totals() == dumped
+
+
+@on_sqlite
+def test_raw_save_is_a_row_of_a_fixture(site):
+    answers = Answers(site, "votes")
+    imported = answers.totals()
+    fields = {"answer": answers.first, "user": site.readers[0], "changed": timezone.now()}
+    model("Vote")(value=1, **fields).save_base(raw=True)
+    assert answers.totals() == imported
 
 
 @on_sqlite
