@@ -459,7 +459,7 @@ def test_health_fails_until_a_hung_job_is_cancelled(client, run, monkeypatch):
     monkeypatch.setattr("fencepost.jobs.worker.attempts.MIN_HANG_TIME", 0)
     queue = client.jobs("q")
     proceed = threading.Event()
-    declare = queue.job(name="hang", time_limit=0.01, wait_on_timeout=True)
+    declare = queue.job(name="hang", time_limit=0.01)
     job = declare(lambda: proceed.wait(120)).send()
     with queue.worker():
         try:
@@ -495,8 +495,7 @@ def test_schedule_can_be_followed_and_run(client, run):
     until_sync(lambda: "already running" in run("run", "q", "a: b").output)
 
 
-@pytest.mark.parametrize("declares", [True, False], ids=["current", "older release"])
-def test_removed_schedule_leaves_the_list(client, run, declares):
+def test_removed_schedule_leaves_the_list(client, run):
     queue = client.jobs("q")
     key = queue.every(86_400 * 300, name="old")(lambda: None).schedule.key
     worker = queue.worker()
@@ -505,8 +504,6 @@ def test_removed_schedule_leaves_the_list(client, run, declares):
     earlier = int(float(client.command("ZINCRBY", keys.schedules, -3_600_000, key)))
     client.command("ZADD", keys.alive, earlier, worker.name)
     client.command("HSET", keys.head, "schedule old", f"{earlier} {key}\n")
-    if not declares:
-        client.command("HDEL", keys.head, "schedule old")
     assert "next run at" in run("schedules", "q").output  # Its worker may only be down.
     client.jobs("q").worker().run(burst=True)
     assert "no schedules" in run("schedules", "q").output

@@ -39,7 +39,7 @@ def test_votes_are_drained_audited_and_repaired(forum, client):
     run("likes", "preload", APP)
     forum.sql("UPDATE vote SET value = 1")
     assert "score" in run("likes", "audit", APP, status=1)
-    run("likes", "repair", APP, "--json")
+    run("likes", "repair", APP, "--json", "--erase")
     assert forum.columns() == (1, 0, 1)
     assert votes.status(1, 1).mine == {1}
 

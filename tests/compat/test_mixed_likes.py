@@ -5,10 +5,10 @@ import random
 
 import pytest
 
-from compat.processes import started
+from compat.processes import CallFailed, started
 from fencepost._core.keys import like_shard
 from support.until import until_sync
-from support.worlds.likes import NEVER, add_item, drifted, must_fail, open_database, rows_of
+from support.worlds.likes import NEVER, add_item, drifted, open_database, rows_of
 
 HOT, SMALL, EMPTY, POPULAR = ITEMS = (1, 2, 4, 5)  # Both shards have two of them.
 MIX = [*ITEMS, *[HOT] * 6]
@@ -173,7 +173,7 @@ def test_negative_control_releases_diverge_if_a_conversion_keeps_the_epoch(site,
     site.take_turns([old], 10, invalidate=False)
     for shard in site.shards:
         site.client.command("HSET", shard.epoch_record, "v", 2)
-    with must_fail():
+    with pytest.raises((AssertionError, CallFailed)):
         site.take_turns([old, site.start("new")], 60, invalidate=False)
 
 

@@ -21,6 +21,7 @@ from fencepost.jobs import outbox
 from fencepost.port import run_sync
 from fencepost.server import start
 from fencepost.sql import guards, migrations
+from fencepost.sql.gate import SqlGate
 from fencepost.sql.leases import SqlLeases
 from fencepost.testing import DueJobs
 from support import preloaded
@@ -189,6 +190,7 @@ def test_campus_data_is_whole(embedded, engine, database_url):
     assert rows(engine, counts) == {(1, 3), (2, 0), (3, 3)}
     expected = {(item, user) for item in (1, 3) for user in USERS}
     assert rows(engine, "SELECT activity_id, user_id FROM activities_likes") == expected
+    SqlGate(engine).create_tables()  # Campus does not use this schema.
     assert schema_differences(engine) == []
 
 
@@ -201,7 +203,7 @@ def test_changelog_lists_each_removed_route_metric_and_json_field(
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     for source, recorded in json.loads((fixture_folder.parent / "names.json").read_text()).items():
         for removed in set(recorded) - set(names[source]):
-            name = removed.removeprefix("fencepost_").removesuffix(" gauge")
+            name = re.sub("^fencepost_| (gauge|counter)$", "", removed)
             assert f"`{name}`" in changelog, (source, removed)
 
 

@@ -156,7 +156,7 @@ def test_write_behind_keeps_versions_in_order_and_dead_letters(client):
         with pytest.raises(ConfigMismatch, match="shards=2"):
             old_cache.get(key, lambda: "stale")
         assert new.set(key, "new") > latest
-    assert new.retry(*rejected) == 3
+    assert new.replay_dead_letters(*rejected) == 3
     rejected.clear()
     assert new.drain(60) == 0
     assert sorted(source.values()) == ["new"] * 8 + ["old"] * 3

@@ -115,6 +115,9 @@ def test_run_detects_dropped_journal_and_foreign_row(tmp_path: Path) -> None:
                 "INSERT INTO activities_likes (activity_id, user_id) VALUES (?, 'stranger')",
                 (fleet.items[0],),
             )
+            connection.execute(
+                "UPDATE activities SET like_count = 9 WHERE id = ?", fleet.items[1:2]
+            )
         for worker in fleet.flushers:
             worker.pause()
         with traffic(fleet, seed=1) as clients:

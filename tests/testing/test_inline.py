@@ -119,15 +119,14 @@ def test_unknown_task_fails_the_test(queue):
         DueJobs(queue, inline=True).run_due()
 
 
-@pytest.mark.parametrize(("waits", "kind"), [(True, KeyError), (False, TimeoutError)])
-def test_job_past_its_time_limit_ends_as_in_a_worker(queue, waits, kind):
-    @queue.job(retries=0, time_limit=600, wait_on_timeout=waits)
+def test_job_past_its_time_limit_ends_as_in_a_worker(queue):
+    @queue.job(retries=0, time_limit=600)
     def overrun() -> None:
         until_sync(lambda: this_job().lost)
         raise KeyError
 
     job = overrun.time_limit(0.01).send()
-    with pytest.raises(kind):
+    with pytest.raises(KeyError):
         DueJobs(queue, inline=True).run_due()
     assert job.status().state == "dead"
 
@@ -217,19 +216,3 @@ async def test_timeout_of_an_async_test_ends_the_run_at_once(async_queue, handle
         await AsyncDueJobs(async_queue, inline=True).advance(days=1)
     assert (await job.status()).counts.tries <= 1
     assert (await following.status()).state == "ready"
-
-
-def test_next_job_is_not_claimed_while_a_timed_out_handler_has_the_thread(queue):
-    states = []
-
-    @queue.job(retries=0, time_limit=0.01, wait_on_timeout=False)
-    def overrun() -> None:
-        # The poll that acknowledges this job would also claim the next one.
-        until_sync(lambda: job.status().state == "dead")
-        states.append(following.status().state)
-
-    job = overrun.send()
-    following = queue.job()(thread_id).send()
-    with pytest.raises(TimeoutError):
-        DueJobs(queue, inline=True).run_due()
-    assert [*states, following.status().state] == ["ready", "done"]
