@@ -11,12 +11,11 @@ from support.require import require
 from support.shared_folders import shared_folder
 
 ROOT = Path(__file__).parents[2]
-EARLY_RELEASES = {"0.1.0": "a28170f", "0.2.0": "dcda952"}
-RELEASES = {**EARLY_RELEASES, "0.4.0": "52056f9"}
-RELEASE_0_7 = "2b9a754"
 ALL_RELEASES = {
-    **RELEASES,
-    "0.7.3": RELEASE_0_7,
+    "0.1.0": "a28170f",
+    "0.2.0": "dcda952",
+    "0.4.0": "52056f9",
+    "0.7.3": "2b9a754",
     "0.8.0": "c73e3b2",
     "0.10.1": "44a5e70",
     "0.11.1": "bb63716",
@@ -28,9 +27,9 @@ ALL_RELEASES = {
     "1.4.0": "3164bdb",
     "1.5.0": "f9d63e1",
 }
+"""The releases whose stored data is in ``tests/compat``. Only the last one's code is run."""
 PREVIOUS_VERSION = list(ALL_RELEASES)[-1]
 PREVIOUS_RELEASE = ALL_RELEASES[PREVIOUS_VERSION]
-RECENT_RELEASES = {"0.4.0": "52056f9", "0.5.0": "cd988337"}  # These may run beside this version.
 
 
 def extract(commit, folder):
