@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost.journal.protocol import committed_fence_of, overtaken_of, probe_of, sql_engine_of
 from fencepost.likes import AsyncSqlLikes, LikeStore, SqlLikes
-from fencepost.likes.adapter import StoreAdapter, apply_defaults
+from fencepost.likes.adapter import StoreAdapter
 from fencepost.likes.kinds import kinds_of
 from fencepost.likes.store import REPLACES, LikeStoreExtensions, usable_extensions
 from fencepost.sql.gate import AsyncSqlGate, SqlGate
@@ -54,8 +54,6 @@ def test_every_extension_of_an_sql_store_is_used(store):
 @pytest.mark.parametrize("is_proxied", [False, True], ids=["direct", "proxied"])
 def test_other_members_of_an_sql_store_are_found(store, is_proxied):
     given = Proxy(store) if is_proxied else store
-    apply_defaults(given, {"preserve_onupdate": True})
-    assert store._options["preserve_onupdate"]
     adapter = StoreAdapter(given)
     assert adapter.counts_rows
     assert adapter.runs_only_sql

@@ -378,7 +378,7 @@ async def test_sync_api_rejects_an_async_store(server_url: str, namespace: str) 
 
 async def test_unreachable_server_raises_unavailable(tmp_path: Path, namespace: str) -> None:
     engine = open_database(tmp_path / "x.db")
-    with Client.from_url(f"unix://{tmp_path}/nobody", namespace=namespace, budget=0.01) as client:
+    with Client.from_url(f"unix://{tmp_path}/nobody", namespace=namespace, timeout=0.01) as client:
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES))
         with pytest.raises(Unavailable):
             likes.like(1, "u1")

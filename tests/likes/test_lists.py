@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -10,13 +9,10 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, create_engine, event, insert, select, text
-from support.defaults import original_defaults
 
 from fencepost import Client
-from fencepost._core.port import run_sync
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, Likes, Page, SqlLikes
-from fencepost.likes.protocol.lists import hint
 from support.worlds.likes import NEVER, TABLES, activities, likes_table, open_database
 
 pytestmark = pytest.mark.usefixtures("no_background_loads")
@@ -40,7 +36,7 @@ def engine(tmp_path: Path, request: pytest.FixtureRequest, emptied_database) -> 
 @pytest.fixture
 def likes(client: Client, engine: Engine) -> Likes:
     store = SqlLikes(engine, **TABLES)
-    options = LikeOptions(shards=4, hints=True, flush_delay=NEVER)
+    options = LikeOptions(shards=4, flush_delay=NEVER)
     return client.likes("lists", store=store, options=options)
 
 
@@ -79,7 +75,7 @@ def test_liked_by_includes_unflushed_likes(likes: Likes) -> None:
     assert likes.liked_by("ann").items == [4, 3, 1]
 
 
-def test_liked_by_looks_up_all_hints_in_one_query(likes: Likes, engine: Engine) -> None:
+def test_liked_by_looks_up_all_pending_likes_in_one_query(likes: Likes, engine: Engine) -> None:
     """The other two queries read the rows with a timestamp and those without one."""
     for item in (1, 2, 3, 4):
         likes.like(item, "ann")
@@ -88,32 +84,6 @@ def test_liked_by_looks_up_all_hints_in_one_query(likes: Likes, engine: Engine) 
     assert likes.liked_by("ann").items == [4, 3, 2, 1]
     selects = [each for each in statements if "activities" in each]
     assert len(selects) == 3, selects
-
-
-@original_defaults
-def test_control_liked_by_without_hints_needs_a_flush(client: Client, likes: Likes) -> None:
-    plain = client.likes(
-        "lists", store=likes._store, options=LikeOptions(shards=4, flush_delay=NEVER)
-    )
-    plain.like(4, "ann")
-    assert plain.liked_by("ann").items == []
-    plain.drain()
-    assert plain.liked_by("ann").items == [4]
-
-
-@only_sqlite
-def test_like_succeeds_when_its_hint_fails(client: Client, likes: Likes) -> None:
-    client.command("SET", likes._engine.shards.hint_key("ann"), "wrong type")
-    assert likes.like(1, "ann").changed
-    assert likes.status(1, "ann").liked
-
-
-@only_sqlite
-def test_old_hints_of_an_active_user_are_trimmed(client: Client, likes: Likes) -> None:
-    key = likes._engine.shards.hint_key("ann")
-    run_sync(client.port.all(hint(key, "1", time.time() - 61)))
-    likes.like(2, "ann")
-    assert client.command("ZRANGE", key, 0, -1) == [b"2"]
 
 
 def test_item_liked_again_is_listed_once(likes: Likes) -> None:
@@ -181,17 +151,14 @@ def test_invalid_cursors_are_rejected(likes: Likes, cursor: str) -> None:
         likes.liked_by("ann", after=cursor)
 
 
-@original_defaults
-def test_liked_by_finds_pending_likes_without_hints(client: Client, likes: Likes) -> None:
-    options = LikeOptions(shards=4, flush_delay=NEVER)
-    plain = client.likes("lists", store=likes._store, options=options)
+def test_liked_by_lists_only_saved_likes_on_request(likes: Likes) -> None:
     for item in (1, 2):
-        plain.like(item, "ann", durability="committed")
-    plain.unlike(2, "ann")
-    plain.like(3, "bob")
-    plain.like(4, "ann")
-    assert plain.liked_by("ann", pending=True).items == [4, 1]
-    assert plain.liked_by("ann").items == [1]
+        likes.like(item, "ann", durability="committed")
+    likes.unlike(2, "ann")
+    likes.like(3, "bob")
+    likes.like(4, "ann")
+    assert likes.liked_by("ann").items == [4, 1]
+    assert likes.liked_by("ann", pending=False).items == [1]
 
 
 @only_sqlite
@@ -229,17 +196,6 @@ def test_full_cursor_loses_no_pending_like(likes, monkeypatch):
 def test_invalid_checksums_in_a_cursor_are_rejected(likes, cursor):
     with pytest.raises(Refused, match="cursor"):
         likes.likers(1, after=cursor)
-
-
-@only_sqlite
-def test_cursor_among_pending_likes_starts_with_a_plain_one(likes):
-    """Earlier releases read only that part. They repeat entries, but reach all of them."""
-    for user in "abc":
-        likes.like(1, user)
-    plain, _ = likes.likers(1, 2).after.split("=")
-    assert len(plain) % 4 == 3
-    likes.drain()
-    assert likes.likers(1, after=plain).items == ["c", "b", "a"]
 
 
 @only_sqlite
@@ -283,7 +239,7 @@ class OwnLists(SqlLikes):
 @pytest.mark.anyio
 @pytest.mark.parametrize("kind", [SqlLikes, OwnLists])
 async def test_previews_and_totals_include_pending_changes(open_likes, engine, kind):
-    likes = open_likes(kind(engine, **TABLES), hints=True)
+    likes = open_likes(kind(engine, **TABLES))
     for user in "abcd":
         await likes.like(1, user)
     await likes.like(2, "a")

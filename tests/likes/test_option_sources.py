@@ -1,4 +1,4 @@
-"""Like options come from keywords, an options object, a defaults version and each other."""
+"""Like options come from keywords, an options object and each other."""
 
 import pickle
 from dataclasses import fields, replace
@@ -33,28 +33,30 @@ def test_explicit_option_does_not_follow_even_if_it_equals_its_default():
 
 
 def test_pickled_options_remember_what_was_given():
-    for options, expected in (LikeOptions(), "load"), (LikeOptions(on_down="raise"), "raise"):
-        copy = pickle.loads(pickle.dumps(options))
-        assert copy == options
-        assert copy.with_defaults({"on_down": "load"}).on_down == expected
+    follows, stays = (
+        pickle.loads(pickle.dumps(each)) for each in (LikeOptions(), LikeOptions(max_age=86_400.0))
+    )
+    assert follows == stays == LikeOptions()
+    assert replace(follows, ttl=WEEK).max_age == WEEK
+    with pytest.raises(Refused, match="max_age must be at least ttl"):
+        replace(stays, ttl=WEEK)
 
 
 def test_every_option_is_a_typed_keyword():
-    assert {*LikeKwargs.__annotations__} - {"load_limit"} == {f.name for f in fields(LikeOptions)}
+    assert {*LikeKwargs.__annotations__} == {f.name for f in fields(LikeOptions)}
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-@pytest.mark.parametrize("version", [None, "0.5", "0.8"])
-def test_keywords_act_like_an_options_object(kind, version, server_url, engine):
+def test_keywords_act_like_an_options_object(kind, server_url, engine):
     def options_of(**arguments):
-        client = kind.from_url(server_url, defaults=version)  # It never connects.
+        client = kind.from_url(server_url)  # It never connects.
         return client.likes("posts", store=SqlLikes(engine, **TABLES), **arguments).options
 
-    for given in {"keep_warm": True}, {"ttl": WEEK}, {"on_down": "raise"}, {"load_limit": 3}:
+    for given in {"keep_warm": True}, {"ttl": WEEK}, {"on_down": "raise"}, {"load_timeout": 3}:
         assert options_of(**given) == options_of(options=LikeOptions(**given))
     both = options_of(options=LikeOptions(shards=2, ttl=5), ttl=WEEK)
     assert (both.shards, both.ttl, both.max_age) == (2, WEEK, WEEK)
-    assert both.on_down == ("load" if version else "raise")
+    assert both.on_down == "load"
     with pytest.raises(Refused, match="shards must be"):
         options_of(shards=0)
     with pytest.raises(TypeError, match="keep_hot"):

@@ -2,7 +2,6 @@
 
 import pytest
 import sqlalchemy as sa
-from support.defaults import every_defaults
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost.likes import LikeOptions, SqlLikes
@@ -20,7 +19,7 @@ def store(tmp_path):
 
 
 @pytest.fixture
-def make_likes(store, server_url, namespace, defaults):
+def make_likes(store, server_url, namespace):
     with Client.from_url(server_url, namespace=namespace, timeout=30) as client:
         yield lambda **options: client.likes(
             "posts", store=store, options=LikeOptions(shards=1, flush_delay=NEVER, **options)
@@ -31,13 +30,14 @@ def saved(store):
     return sorted(row.id for row in store.liked_by("ann", 10, None).rows)
 
 
-@every_defaults
-def test_newest_defaults_list_pending_likes(make_likes, defaults):
+def test_list_has_pending_likes_by_default(make_likes):
     likes = make_likes()
     likes.like(1, "ann")
-    assert likes.liked_by("ann").items == ([] if defaults in (None, "0.5") else [1])
+    assert likes.liked_by("ann").items == [1]
     assert likes.liked_by("ann", pending=False).items == []
     assert likes.liked_by("ann", pending=True).items == [1]
+    with pytest.raises(Refused, match="pending must be True or False, got None"):
+        likes.liked_by("ann", pending=None)
 
 
 def test_durability_option_applies_unless_a_call_overrides_it(make_likes, store):

@@ -7,7 +7,6 @@ import sqlite3
 import threading
 
 import pytest
-from support.defaults import original_defaults
 
 from fencepost import Client
 from fencepost.errors import ConfigMismatch, Refused
@@ -59,7 +58,7 @@ async def test_each_loss_of_the_journal_is_logged_once(open_likes, client, names
 )
 def test_server_restart_warns_unless_every_write_was_synced(engine, caplog, fsync, expected):
     def start_application():
-        with Client.from_url(server.url, budget=30) as client:
+        with Client.from_url(server.url, timeout=30) as client:
             client.likes("posts", store=SqlLikes(engine, **TABLES)).check()
             # Make sure that the epoch records survive. The restart resets this setting.
             client.command("CONFIG", "SET", "appendfsync", "always")
@@ -167,7 +166,6 @@ def test_invalidate_all_affects_only_its_own_like_cache(client, engine, name):
     assert (own.stats()["cold_loads"], other.stats()["cold_loads"]) == (2, 1)
 
 
-@original_defaults
 async def test_newer_journal_format_is_rejected_and_left_untouched(
     open_likes, client, engine, namespace
 ):
@@ -181,11 +179,11 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
     shard = running.api._shards[0]
     epoch = shard.store.epoch(shard.shard_id)
     client.command("HSET", shard.keys.epoch_record, "v", 3, "e", epoch + 1)
-    before, likes = dump(), open_likes(shards=1)
+    before = dump()
+    likes = open_likes(shards=1)
     for operation in (
         likes.check,
         likes.drain,
-        likes.finish_upgrade,
         likes.repair,
         likes.invalidate_all,
         running.drain,
@@ -202,18 +200,16 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
     assert (dump(), rows_of(engine, 1), shard.store.epoch(shard.shard_id)) == (before, set(), epoch)
 
 
-async def test_journal_without_a_format_field_opens_at_the_same_epoch(open_likes, client, engine):
+async def test_journal_without_a_format_field_keeps_its_pending_likes(open_likes, client, engine):
     running = open_likes(shards=1)
-    await running.finish_upgrade(undo=True)
     await running.like(1, "ann")
     record = running.api._shards[0].keys.epoch_record
-    epoch, likes = client.command("HGET", record, "e"), open_likes(shards=1)
+    likes = open_likes(shards=1)
     assert client.command("HDEL", record, "v") == 1
     assert (await likes.like(1, "bob")).count == 2
     assert await likes.status(1, "ann") == LikeStatus(True, 2)
-    assert (await likes.backlog()).needs_upgrade
     assert await likes.drain() == 0
-    assert (rows_of(engine, 1), client.command("HGET", record, "e")) == ({"ann", "bob"}, epoch)
+    assert (rows_of(engine, 1), client.command("HGET", record, "v")) == ({"ann", "bob"}, b"2")
 
 
 def restricted(old, new):

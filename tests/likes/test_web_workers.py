@@ -9,18 +9,16 @@ import sys
 
 import pytest
 import sqlalchemy as sa
-from support.defaults import NEWEST
 
 from fencepost.likes import SqlLikes
 from support import preloaded
 from support.programs import __file__ as programs
-from support.releases import PREVIOUS_RELEASE, RELEASE_0_7, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.until import until_sync
 from support.worlds.likes import TABLES, add_item, drifted, likes_table, metadata
 
 PROGRAM = programs.replace("__init__", "web_worker")
 ITEMS = range(1, 9)
-FIRST_WITH_AUTO_FLUSH = "c73e3b2e"  # 0.8.0
 
 
 class Site:
@@ -38,12 +36,15 @@ class Site:
             add_item(self.engine, item)
 
     def start(self, *flags, env=None, popen=preloaded.SQL.popen):
-        command = [sys.executable, PROGRAM, self.url, *self._arguments, defaults, *flags]
+        command = [sys.executable, PROGRAM, self.url, *self._arguments, *flags]
         pipe = subprocess.PIPE
         worker = popen(command, stdin=pipe, stdout=pipe, bufsize=0, env=env)
         self._stack.enter_context(worker)
         self._stack.callback(worker.kill)
         return worker
+
+    def start_previous(self, *flags):
+        return self.start("previous_release", *flags, env=release_env(PREVIOUS_RELEASE))
 
     def request(self, worker, line):
         worker.stdin.write(f"{line}\n".encode())
@@ -78,24 +79,19 @@ def recycle(worker):
 @pytest.mark.parametrize(
     ("topology", "old_worker", "rounds"),
     [
-        ("server", "without a flusher", 1),
+        ("server", "keep_warm", 1),
         ("cluster", None, 1),
         *(
             pytest.param(topology, old_worker, 4, marks=pytest.mark.robustness)
             for topology in ("server", "cluster")
-            for old_worker in (None, "without a flusher", "with a flusher", "of the last release")
+            for old_worker in (None, "keep_warm", "no_auto_flush", "flusher")
         ),
     ],
 )
 def test_no_like_is_lost_under_kills_and_freezes(site, request, topology, old_worker, rounds):
     site.url = request.getfixturevalue(topology).url
-    workers = [site.start(NEWEST, "keep_warm") for _ in range(4)]
-    old = []
-    if old_worker == "of the last release":
-        old.append(site.start(NEWEST, "keep_warm", env=release_env(PREVIOUS_RELEASE)))
-    elif old_worker:
-        flags = ["flusher"] if old_worker == "with a flusher" else []
-        old.append(site.start("0.5", *flags, env=release_env(RELEASE_0_7)))
+    workers = [site.start("keep_warm") for _ in range(4)]
+    old = [site.start_previous(old_worker)] if old_worker else []
     shuffle = random.Random(1).shuffle
     for _ in range(rounds):  # The first worker leads at first.
         site.like(workers + old)
@@ -120,22 +116,22 @@ def test_no_like_is_lost_under_kills_and_freezes(site, request, topology, old_wo
     assert drifted(site.engine) == []
 
 
-@pytest.mark.parametrize(("defaults", "unsaved"), [(NEWEST, 0), ("0.5", 8)])
-def test_short_script_saves_its_likes_before_it_exits(site, defaults, unsaved):
-    script = site.start(defaults, popen=subprocess.Popen)
+@pytest.mark.parametrize(("flags", "unsaved"), [([], 0), (["no_auto_flush"], 8)])
+def test_short_script_saves_its_likes_before_it_exits(site, flags, unsaved):
+    script = site.start(*flags, popen=subprocess.Popen)
     site.like([script])
     recycle(script)
     assert len(site.acknowledged) == 8
     assert len(site.unsaved()) == unsaved
 
 
-def test_reader_yields_to_a_writer_of_release_0_8_and_rescues_its_likes(site, client):
+def test_reader_yields_to_a_writer_of_the_previous_release_and_rescues_its_likes(site, client):
     def leading_rank():
         keys = client.command("KEYS", f"*{client.namespace}*:flusher:*")
         return keys and client.command("HGET", keys[0], "rank")
 
     reader = site.start()
-    writer = site.start(env=release_env(FIRST_WITH_AUTO_FLUSH))
+    writer = site.start_previous()
     assert site.request(reader, "status 1 ann")
     until_sync(lambda: leading_rank() == b"-1", interval=0.01)
     site.like([writer])

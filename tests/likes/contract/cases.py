@@ -200,9 +200,7 @@ def writes_by_other_code(check):
     check.cache.repair()
 
 
-@LIKES.case(
-    "check", "preload", "usage", "stats", "discard_journal", "adopt_database", "finish_upgrade"
-)
+@LIKES.case("check", "preload", "usage", "stats", "discard_journal", "adopt_database")
 def administration(check):
     cache = check.cache
     cache.check()
@@ -220,9 +218,7 @@ def administration(check):
     check.do("discard_journal")
     check.do("status", 1, DEE)
 
-    check.do("like", 2, BOB)  # The next calls must keep this pending like.
+    check.do("like", 2, BOB)  # The next call must keep this pending like.
     cache.adopt_database()
-    cache.finish_upgrade(undo=True)
     check.do("unlike", 1, BOB)
     check.do("status_many", PAGE, BOB)
-    cache.finish_upgrade()

@@ -8,7 +8,6 @@ from urllib.parse import urlparse
 import pytest
 import redis
 import sqlalchemy as sa
-from support.defaults import original_defaults
 
 from fencepost import (
     ClientClosed,
@@ -219,9 +218,8 @@ async def test_on_down_load_reads_sql_until_redis_is_back(open_likes, engine, ow
     assert rows_of(engine, 2) == {"old"}
 
 
-@original_defaults
-async def test_reads_raise_by_default_while_redis_is_down(open_likes, engine, own_server):
-    likes = open_likes(url=own_server.url, client={"reconnect_timeout": 0.01})
+async def test_reads_can_raise_while_redis_is_down(open_likes, engine, own_server):
+    likes = open_likes(url=own_server.url, on_down="raise", client={"reconnect_timeout": 0.01})
     await change(likes, engine)
     own_server.kill()
     for read in (lambda: likes.status(1), lambda: likes.status_many([1]), lambda: likes.likers(1)):
@@ -251,13 +249,12 @@ def test_on_down_is_validated():
         LikeOptions(on_down="sql")
 
 
-@original_defaults
 async def test_invalidation_in_an_outage_is_applied_when_the_server_returns(
     open_likes, engine, own_server
 ):
     settings = {"reconnect_timeout": 0.01}
-    likes = open_likes(url=own_server.url, client={"defaults": "0.5", **settings})
-    without_retries = open_likes(url=own_server.url, client=settings)
+    likes = open_likes(url=own_server.url, client=settings)
+    without_retries = open_likes(url=own_server.url, client=settings, retry_invalidations=False)
     await likes.preload([1])
     path = Path(urlparse(own_server.url).path)
     with redis.Redis.from_url(own_server.url, single_connection_client=True) as admin:

@@ -463,20 +463,18 @@ def test_control_untagged_keys_are_rejected(
 
 @pytest.mark.race(number=47)
 def test_user_index_in_another_slot(engine: Engine, server_url: str, namespace: str) -> None:
-    """A crash between a like and its hint only delays the like's listing until the flush."""
-    options = dataclasses.replace(SLOW, hints=True)
+    """A user's list has no index of its own. It reads the journals, which the like's script writes."""
     with Client.from_url(server_url, namespace=namespace) as client:
-        likes = client.likes("likes", store=SqlLikes(engine, **TABLES), options=options)
+        likes = client.likes("likes", store=SqlLikes(engine, **TABLES), options=SLOW)
         likes.like(1, "bob")
         likes.preload([2])
         shard = likes._shards[0]
-        run_sync(protocol.set_like(client.port, shard, "2", "bob", True))  # No hint follows.
-        assert likes.liked_by("bob").items == [1]  # at worst it is missing until its flush
-        assert likes.status(2, "bob").liked
+        run_sync(
+            protocol.set_like(client.port, shard, "2", "bob", True)
+        )  # The caller then crashes.
+        assert sorted(likes.liked_by("bob").items) == [1, 2]
         assert likes.drain() == 0
-        assert likes.liked_by("bob").items == [2, 1]
-        client.command("DEL", likes._engine.shards.hint_key("bob"))
-        assert likes.liked_by("bob").items == [2, 1]
+        assert sorted(likes.liked_by("bob").items) == [1, 2]
 
 
 @pytest.mark.race(number=47)

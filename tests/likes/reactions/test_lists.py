@@ -93,24 +93,14 @@ def test_pending_kind_that_the_column_cannot_store_fails_no_list(make_site, mari
     assert (cache.reacted_by(8, "🎉").items, cache.count_reacted_by(8, "🎉")) == ([1], 1)
 
 
-@pytest.mark.parametrize(
-    ("defaults", "options", "listed"),
-    [
-        ("0.5", {}, [1]),
-        ("0.8", {"list_pending": False, "hints": True}, [1]),
-        ("0.8", {"list_pending": False}, []),
-    ],
-)
-def test_reacted_by_finds_pending_reactions_without_a_hint(make_site, options, listed):
+def test_reacted_by_finds_pending_reactions(make_site):
     site = make_site()
-    site.settings["defaults"] = defaults
-    cache = site.open(**options)
+    cache = site.open()
     cache.preload()
     cache.react(1, 7, 1)
-    assert cache.reacted_by(7, 1).items == listed
+    assert cache.reacted_by(7, 1).items == [1]
     assert cache.reacted_by(7, -1).items == []
     assert site.rows() == set()
-    assert not site.client().command("EXISTS", cache._shards.hint_key("7"))
 
 
 def test_invalid_arguments_are_refused(make_site):

@@ -62,7 +62,7 @@ def test_totals_survive_clicks_pruning_and_repairs(make_site, database_url, vote
     forum = Forum(make_site(database_url), votes)
     cache = forum.open(trust_count=False)
     cache.check()
-    assert "repair()" not in caplog.text
+    assert "repair(" not in caplog.text
     assert forum.shown() == [500, 9000, 40]
     assert [forum.click(post, 7) for post in (1, 2, 3)] == [501, 9001, 41]
     assert cache.audit().differences == ()
@@ -93,20 +93,9 @@ def test_control_repair_erases_totals_as_its_advice_warns(make_site, votes, capl
     explanations = [each.explanation for each in cache.audit().differences]
     assert explanations
     for advice in caplog.text, *explanations:
-        assert "pruned or imported likes, first give the store keep_totals=True" in advice
-    cache.repair()
+        assert "pruned or imported likes, give the store keep_totals=True" in advice
+    cache.repair(erase=True)
     assert forum.stored() == [2, 2, 0]
-
-
-@pytest.mark.parametrize("keeps", [False, True])
-def test_advice_to_repair_the_cache_warns_unless_totals_are_kept(make_site, keeps):
-    forum = Forum(make_site(), votes=False)
-    cache = forum.open(keeps)
-    forum.click(3, 7)
-    forum.site.sql("DELETE FROM posts")
-    (advice,) = [each.explanation for each in cache.audit().differences if each.kind == "count"]
-    assert "call repair()" in advice
-    assert ("keep_totals" in advice) != keeps
 
 
 @likes_and_votes
@@ -190,14 +179,3 @@ def test_option_needs_a_column_for_each_kind(make_site):
     ]:
         with pytest.raises(Refused, match=message):
             site.store(**{"keep_totals": True} | arguments)
-
-
-@likes_and_votes
-def test_only_an_ignored_trust_count_warns(make_site, votes, caplog):
-    forum = Forum(make_site(), votes)
-    assert forum.open(keep_totals=False).options.trust_count  # It comes from the defaults.
-    forum.open(keep_totals=False, trust_count=False)
-    forum.open(trust_count=True)
-    assert "trust_count" not in caplog.text
-    forum.open(keep_totals=False, trust_count=True)
-    assert ("trust_count=True has no effect" in caplog.text) == votes

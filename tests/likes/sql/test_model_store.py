@@ -13,7 +13,7 @@ from sqlalchemy import Column, Engine, Integer, MetaData, Table, create_engine, 
 from sqlalchemy.pool import StaticPool
 
 from fencepost.likes import SqlLikes
-from fencepost.likes.store import Change, Committed, Inspected, ItemBatch, Poisoned, ShardId
+from fencepost.likes.store import Change, Committed, DeadLetter, Inspected, ItemBatch, ShardId
 from fencepost.testing.models.likes import ModelLikes
 from likes.explored.world import RejectsUser3
 
@@ -179,7 +179,7 @@ def _in_shard(shard: ShardId, item: int) -> bool:
 
 def _normalize(result: Any) -> Any:
     """Remove timestamps and ordering, which the store interface does not specify."""
-    if isinstance(result, Poisoned):
+    if isinstance(result, DeadLetter):
         assert "no such user" in result.reason
         return replace(result, at=0.0, reason="no such user")
     if isinstance(result, Committed):

@@ -113,7 +113,7 @@ def test_default_collation_never_confuses_two_users(engine, open_likes, caplog):
     likes.like(1, "ann")
     likes.like(1, "bob")
     likes.drain()
-    assert [letter.user for letter in likes.poison()] == ["ann"]
+    assert [letter.user for letter in likes.dead_letters()] == ["ann"]
     assert column(engine, "SELECT user_id FROM likes") == ["Ann", "bob"]
     assert likes.status(1, "ann") == LikeStatus(False, 2)
     likes.unlike(1, "Ann")
@@ -149,7 +149,7 @@ def test_id_outside_the_character_set_does_not_block_other_likes(engine, open_li
     for user in ("李", "zoë"):
         likes.like(1, user)
     assert likes.drain() == 0
-    assert [letter.user for letter in likes.poison()] == ["李"]
+    assert [letter.user for letter in likes.dead_letters()] == ["李"]
     assert list(likes.liked_by("zoë").items) == [1]
     assert likes.status(1, "zoë") == LikeStatus(True, 1)
 
@@ -165,7 +165,7 @@ def test_check_constraints_and_triggers_reject_single_likes(engine, open_likes):
     for user in ("banned", "ann", "bot"):
         likes.like(1, user)
     assert likes.drain() == 0
-    assert {letter.user for letter in likes.poison()} == {"banned", "bot"}
+    assert {letter.user for letter in likes.dead_letters()} == {"banned", "bot"}
     assert likes.status(1, "ann") == LikeStatus(True, 1)
 
 

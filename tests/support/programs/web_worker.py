@@ -1,6 +1,8 @@
-"""A web worker that serves one request per line of its standard input, and has no flusher.
+"""A web worker that serves one request per line of its standard input.
 
-Usage: web_worker.py SERVER_URL NAMESPACE DATABASE_URL DEFAULTS [flusher] [keep_warm]
+Usage: web_worker.py SERVER_URL NAMESPACE DATABASE_URL [FLAG ...]
+
+The flags are ``flusher``, ``keep_warm``, ``no_auto_flush`` and ``previous_release``.
 
 A line is ``like ITEM USER`` or ``status ITEM USER``. With ``fork`` in front, a child process serves it.
 """
@@ -14,7 +16,7 @@ import sqlalchemy as sa
 from fencepost import Client, FencepostError
 from fencepost.likes import LikeOptions, SqlLikes
 
-url, namespace, database, defaults, *flags = sys.argv[1:]
+url, namespace, database, *flags = sys.argv[1:]
 engine = sa.create_engine(database)
 metadata = sa.MetaData()
 metadata.reflect(engine, only=["activities", "activities_likes"])
@@ -22,8 +24,9 @@ items = metadata.tables["activities"].c
 store = SqlLikes(
     engine, item=items.id, count=items.like_count, likes=metadata.tables["activities_likes"]
 )
-client = Client.from_url(url, namespace=namespace, timeout=30)
-options = LikeOptions(keep_warm=True) if "keep_warm" in flags else LikeOptions()
+settings = {"defaults": "1.0"} if "previous_release" in flags else {}
+client = Client.from_url(url, namespace=namespace, timeout=30, **settings)
+options = LikeOptions(keep_warm="keep_warm" in flags, auto_flush="no_auto_flush" not in flags)
 likes = client.likes("posts", store=store, options=options)
 
 

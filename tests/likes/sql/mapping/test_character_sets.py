@@ -21,7 +21,7 @@ from fencepost.likes.store import Change, ItemBatch
 from fencepost.sql.types import exact_string
 from likes.reactions.site import OPTIONS
 from support import preloaded
-from support.releases import release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 
 metadata = sa.MetaData()
 posts = sa.Table("posts", metadata, sa.Column("id", sa.Integer, primary_key=True))
@@ -217,7 +217,7 @@ def test_only_a_statement_of_fencepost_discards_its_connection(engine):
         assert not inherited.run(discards, value)
 
 
-OLD_RELEASE = """
+OTHER_PROCESS = """
 import sys
 import sqlalchemy as sa
 from fencepost import Client
@@ -228,7 +228,7 @@ engine = sa.create_engine(database)
 rows = sa.Table("reactions", sa.MetaData(), autoload_with=engine)
 item = rows.metadata.tables["posts"].c.id
 store = SqlLikes(engine, item=item, count=None, likes=rows, liked_at=None, kind="kind", kinds=None)
-with Client.from_url(server, namespace=namespace) as client:
+with Client.from_url(server, namespace=namespace, defaults="1.0") as client:
     cache = client.reactions("posts", store=store, **{options})
     print(ascii(sorted((letter.user, *letter.added) for letter in cache.dead_letters())))
     cache.discard_dead_letters(user={user!a})
@@ -238,21 +238,21 @@ with Client.from_url(server, namespace=namespace) as client:
 
 
 @on_utf8mb3
-def test_release_0_11_shares_the_dead_letters(engine, client, server_url):
+def test_previous_release_shares_the_dead_letters(engine, client, server_url):
     cache = open_reactions(client, engine)
     kind = "é\\u00e9%C3%A9"
     cache.react(1, "bannedé", kind)
     cache.react(1, "👍", "🎉")
     cache.drain(60)
-    program = OLD_RELEASE.format(options=OPTIONS, user="bannedé", kind=kind)
+    program = OTHER_PROCESS.format(options=OPTIONS, user="bannedé", kind=kind)
     command = [sys.executable, "-c", program, str(engine.url), server_url, client.namespace]
-    listed = preloaded.SQL.check_output(command, env=release_env("bb63716b"), text=True)
+    listed = preloaded.SQL.check_output(command, env=release_env(PREVIOUS_RELEASE), text=True)
     assert listed.strip() == ascii([("bannedé", kind), ("👍", "🎉")])
     assert letters(cache) == [("banned%C3%A9", kind), ("👍", "🎉")]
 
 
 @on_utf8mb3
-def test_only_a_long_id_gets_the_spelling_that_stops_replays_in_0_11(engine, client):
+def test_only_a_long_id_gets_the_packed_spelling(engine, client):
     cache = open_reactions(client, engine)
     cache.react(1, "b👍", "heart")
     cache.react(1, "eve", "heart")

@@ -5,9 +5,8 @@ import datetime
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
-from support.defaults import original_defaults
 
-from fencepost import Client, Refused
+from fencepost import Refused
 from fencepost.likes import SqlLikes
 
 OLD = datetime.datetime(2020, 1, 1)
@@ -54,35 +53,32 @@ def run(engine, statement):
         return result.scalars().all() if result.returns_rows else None
 
 
-def assert_only_expected_edits(likes, engine, preserve, caplog):
+def assert_only_expected_edits(likes, engine, preserve):
     likes.repair()
     for user in (7, 8):
         likes.like(1, user, durability="committed")
     assert run(engine, "SELECT likes FROM posts ORDER BY id") == [2, 2]
     edited = run(engine, "SELECT id FROM posts WHERE updated_at > '2021-01-01'")
     assert edited == ([] if preserve else [1])
-    assert caplog.text.count("overwrites updated_at") == (preserve is None)
 
 
 @pytest.mark.parametrize(
     ("preserve", "onupdate"),
-    [(True, sa.func.now()), (False, datetime.datetime.now), (None, sa.func.now())],
+    [(True, sa.func.now()), (False, datetime.datetime.now)],
 )
-@original_defaults
-def test_onupdate_follows_the_option(client, engine, preserve, onupdate, caplog):
+def test_onupdate_follows_the_option(client, engine, preserve, onupdate):
     column = sa.Column("updated_at", sa.DateTime, default=OLD, onupdate=onupdate)
     likes = client.likes("posts", store=create_store(engine, column, preserve_onupdate=preserve))
-    assert_only_expected_edits(likes, engine, preserve, caplog)
+    assert_only_expected_edits(likes, engine, preserve)
     client.close()
 
 
 @pytest.mark.parametrize("engine", ["mariadb", "mysql"], indirect=True)
-@pytest.mark.parametrize("preserve", [True, None])
-@original_defaults
-def test_undeclared_mysql_on_update_follows_the_option(client, engine, preserve, caplog):
+@pytest.mark.parametrize("preserve", [True, False])
+def test_undeclared_mysql_on_update_follows_the_option(client, engine, preserve):
     store = create_store(engine, preserve_onupdate=preserve)
     run(engine, f"ALTER TABLE posts ADD updated_at DATETIME DEFAULT '{OLD}' ON UPDATE NOW()")
-    assert_only_expected_edits(client.likes("posts", store=store), engine, preserve, caplog)
+    assert_only_expected_edits(client.likes("posts", store=store), engine, preserve)
     client.close()
 
 
@@ -99,16 +95,15 @@ def test_drifted_count_does_not_reject_an_unlike(client, engine, portable):
 
 
 @pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
-def test_option_must_be_a_boolean(engine):
+@pytest.mark.parametrize("value", ["no", None])
+def test_option_must_be_a_boolean(engine, value):
     with pytest.raises(Refused, match="preserve_onupdate must be True or False"):
-        create_store(engine, preserve_onupdate="no")
+        create_store(engine, preserve_onupdate=value)
 
 
 @pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
-@pytest.mark.parametrize("chosen", [None, False])
-def test_new_defaults_preserve_onupdate(server_url, namespace, engine, chosen, caplog):
+def test_onupdate_is_preserved_by_default(client, engine):
     column = sa.Column("updated_at", sa.DateTime, default=OLD, onupdate=sa.func.now())
-    store = create_store(engine, column, preserve_onupdate=chosen)
-    with Client.from_url(server_url, namespace=namespace, defaults="0.5") as client:
-        likes = client.likes("posts", store=store)
-        assert_only_expected_edits(likes, engine, chosen is None, caplog)
+    likes = client.likes("posts", store=create_store(engine, column))
+    assert_only_expected_edits(likes, engine, True)
+    client.close()

@@ -142,7 +142,7 @@ def check_all_operations(likes: Likes, items: Sequence[Any], users: Sequence[Any
             likes.like(item, user)
     assert likes.drain() == 0
     likes.unlike(items[0], users[0], durability="committed")
-    assert likes.poison() == []
+    assert likes.dead_letters() == []
     for item in items:
         likes.invalidate(item)
     assert likes.status(items[0], users[0]).liked is False
@@ -266,7 +266,7 @@ def test_psycopg2_row_errors_are_dead_lettered(client: Client, postgres_url: str
     likes.like(1, "banned")
     likes.like(1, "ann")
     assert likes.drain() == 0
-    assert [value.user for value in likes.poison()] == ["banned"]
+    assert [value.user for value in likes.dead_letters()] == ["banned"]
     likes.forget_user("banned")
     check_all_operations(likes, [1, 2], ["ann", "bob", "cyd"])
     engine.dispose()
@@ -482,7 +482,7 @@ def test_row_level_security_rejects_only_one_like(client: Client, postgres_url: 
     likes.like(1, "banned")
     likes.like(1, "ann")
     assert likes.drain() == 0
-    assert [value.user for value in likes.poison()] == ["banned"]
+    assert [value.user for value in likes.dead_letters()] == ["banned"]
     assert likes.status(1, "ann") == LikeStatus(True, 1)
     bound.dispose()
     engine.dispose()
