@@ -10,7 +10,3 @@ only those after it:
 * ``schema`` defines fencepost's own tables, and keeps their rows.
 * ``mapping`` describes the application's tables.
 """
-
-from fencepost.likes.sql.store import AsyncSqlLikes, SqlLikes
-
-__all__ = ["AsyncSqlLikes", "SqlLikes"]
