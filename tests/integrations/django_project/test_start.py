@@ -15,6 +15,7 @@ from fencepost.integrations.django.checks import refuse_ignored_settings
 
 CACHE = "fencepost.integrations.django.FencepostCache"
 TRANSITION = "fencepost.integrations.django.TransitionCache"
+TASKS = "fencepost.integrations.django.tasks.FencepostBackend"
 LIKES = {"MODEL": "forum.Heart", "ITEM": "photo"}
 WSGI = """
 import json, sys
@@ -39,6 +40,7 @@ def cache_with(backend=CACHE, **options):
         ("shard", {"FENCEPOST": {"LIKES": {"photos": LIKES | {"OPTIONS": {"shard": 1}}}}}),
         ("INVALIDATE_REFILLS", cache_with(INVALIDATE_REFILLS=True)),
         ("LEESE", cache_with(TRANSITION, OLD_CACHE="old", LEESE=1)),
+        ("retrys", {"TASKS": {"default": {"BACKEND": TASKS, "OPTIONS": {"retrys": 1}}}}),
     ],
 )
 def test_unknown_name_is_refused(configure, name, values):
