@@ -155,7 +155,7 @@ async def test_forget_user_and_repair_work_in_batches(open_likes, engine, basic)
     assert drifted(engine) == []
     with engine.begin() as connection:
         connection.execute(activities.update().where(activities.c.id > 149).values(like_count=7))
-    report = await likes.repair()
+    report = await likes.repair(erase=True)
     assert report.items == len(items) + 1
     assert [(found.item, found.kind) for found in report.differences] == [
         (150, "rows"),

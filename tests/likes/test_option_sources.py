@@ -33,13 +33,10 @@ def test_explicit_option_does_not_follow_even_if_it_equals_its_default():
 
 
 def test_pickled_options_remember_what_was_given():
-    follows, stays = (
-        pickle.loads(pickle.dumps(each)) for each in (LikeOptions(), LikeOptions(max_age=86_400.0))
-    )
-    assert follows == stays == LikeOptions()
-    assert replace(follows, ttl=WEEK).max_age == WEEK
-    with pytest.raises(Refused, match="max_age must be at least ttl"):
-        replace(stays, ttl=WEEK)
+    for options, is_default in (LikeOptions(), True), (LikeOptions(full_max=5_000), False):
+        copy = pickle.loads(pickle.dumps(options))
+        assert copy == options
+        assert copy.loads_large_items == is_default
 
 
 def test_every_option_is_a_typed_keyword():

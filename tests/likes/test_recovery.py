@@ -180,7 +180,7 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
     epoch = shard.store.epoch(shard.shard_id)
     client.command("HSET", shard.keys.epoch_record, "v", 3, "e", epoch + 1)
     before = dump()
-    likes = open_likes(shards=1)
+    likes = open_likes(shards=1, on_down="raise")
     for operation in (
         likes.check,
         likes.drain,

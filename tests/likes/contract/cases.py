@@ -139,7 +139,7 @@ def deletions_through_the_orm(check):
         check.model.delete_user(user)
 
 
-@LIKES.case("dead_letters", "poison", "replay_dead_letters", "discard_dead_letters")
+@LIKES.case("dead_letters", "replay_dead_letters", "discard_dead_letters")
 def rejected_likes(check):
     cache = check.cache
     rejected = [(1, 7), (1, 8), (2, 7), (2, 8)]  # These users do not exist yet.
@@ -150,7 +150,6 @@ def rejected_likes(check):
     check.statuses(cache, "after a rejection")
     letters = cache.dead_letters()
     expect("dead_letters()", sorted((each.item, each.user) for each in letters), rejected)
-    expect("poison()", cache.poison(), letters)
     expect("a replay that fails again", cache.replay_dead_letters(), 0)
     expect("discard_dead_letters()", cache.discard_dead_letters(2, 8), 1)
 

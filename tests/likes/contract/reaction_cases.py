@@ -188,8 +188,8 @@ def writes_by_other_code(check):
 
     check.preload()
     switch(2, ANN, check.up, check.down)
-    for operation in ("audit", "repair"):
-        report = getattr(check.cache, operation)()
+    for operation, options in ("audit", {}), ("repair", {"erase": True}):
+        report = getattr(check.cache, operation)(**options)
         wrong = {difference.item for difference in report.differences}
         expect(f"{operation}()", (report.items, wrong), (len(ITEMS), {2}))
     check.tables()
@@ -203,7 +203,7 @@ def writes_by_other_code(check):
     check.cache.unreact(4, ANN, check.down)  # The stale cache must not remove the new kind.
     check.cache.invalidate_all()
     check.statuses(check.cache, "after invalidate_all()")
-    check.cache.repair()
+    check.cache.repair(erase=True)
 
 
 @REACTIONS.case("check", "preload", "usage", "stats", "discard_journal", "adopt_database")

@@ -104,7 +104,7 @@ async def test_differences_of_audits_are_counted(likes: AsyncLikes, engine: Engi
         connection.exec_driver_sql("UPDATE activities SET like_count = 7 WHERE id = 1")
     assert len((await likes.audit()).differences) == 1
     assert likes.stats()["differences"] == 1
-    await likes.repair()
+    await likes.repair(erase=True)
     assert not (await likes.audit()).differences
     assert likes.stats()["differences"] == 2
 

@@ -32,7 +32,7 @@ from support.worlds.likes import (
 
 def auditor(lab: Lab, item: int, *, repair: bool = False) -> Actor:
     async def actor(io: Any) -> list[Difference]:
-        return (await audit_items(io, lab.own(), [str(item)], repair))[str(item)]
+        return (await audit_items(io, lab.own(), [str(item)], repair, erase=repair))[str(item)]
 
     return actor
 
@@ -323,6 +323,6 @@ def test_sample_includes_random_and_dirty_items(
 def test_invalid_sample_size_is_rejected(server_url: str, engine: Engine, number: Any) -> None:
     with Client.from_url(server_url) as client:
         likes = client.likes("likes", store=SqlLikes(engine, **TABLES))
-        for method in (likes.audit, likes.repair, likes.poison):
+        for method in (likes.audit, likes.repair, likes.dead_letters):
             with pytest.raises(Refused, match=r"sample|limit"):
                 method(number)

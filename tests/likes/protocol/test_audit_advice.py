@@ -39,7 +39,7 @@ class Forum:
     def advice(self):
         """Return the kind of each difference, with the call that it names."""
         return {
-            (each.kind, *re.findall(r"call (\w+)\(\)", each.explanation))
+            (each.kind, *re.findall(r"call (\w+)\((?:erase=True)?\)", each.explanation))
             for each in self.cache.audit().differences
         }
 
@@ -98,7 +98,13 @@ def test_advice_removes_the_differences_that_give_it(make_site, votes, damage, c
     forum = Forum(make_site(), votes)
     advice = damage(forum)
     assert forum.advice() == advice
-    getattr(forum.cache, cure)(*{"invalidate": [1], "drain": [60]}.get(cure, []))
+    if cure == "repair":
+        differences = forum.cache.audit().differences
+        erase = any("call repair(erase=True)" in each.explanation for each in differences)
+        assert erase == (damage is drifted_count)
+        forum.cache.repair(erase=erase)
+    else:
+        getattr(forum.cache, cure)({"invalidate": 1, "drain": 60}[cure])
     forum.cache.preload([1])
     left = forum.advice()
     assert left <= {each for each in advice if each[1:] not in ((cure,), ())}

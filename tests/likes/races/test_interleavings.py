@@ -606,11 +606,15 @@ def test_likes_do_not_extend_an_item_beyond_max_age(make_lab: LabMaker, control:
         assert (0 < lab.pttl(key) <= 100_000) is not control
 
 
-def test_count_of_a_small_item_is_the_number_of_its_likers(lab: Lab) -> None:
-    """The count column was wrong from the start, and the rows take precedence."""
+@pytest.mark.parametrize("trust_count", [False, True])
+def test_small_item_shows_its_likers_unless_its_column_is_trusted(
+    make_lab: LabMaker, trust_count: bool
+) -> None:
+    """The count column was too high from the start."""
+    lab = make_lab(trust_count=trust_count)
     item = lab.item("u1", "u2")
     CommonDesign(lab, item).write_count(7)
-    lab.assert_visible(item, {"u1", "u2"})
+    assert lab.read(item, "u1") == LikeStatus(True, 7 if trust_count else 2)
     lab.like(item, "u3")
     lab.flush_now(item)
     assert count_of(lab.engine, item) == 8  # The flush adds only its delta.

@@ -332,7 +332,7 @@ class Mutant:
 
 
 ONE_BY_ONE = (("batch_changes", 1),)
-INVALIDATION = "'UNLINK', head, tokens, log,"
+INVALIDATION = "'UNLINK', head, tokens, log"
 
 MUTANTS = [
     Mutant("fill compares the count's token", schedules.r4, (("fill", COUNT_TOKEN, "false"),)),
@@ -475,12 +475,12 @@ MUTANTS = [
     Mutant(
         "invalidate revokes the tokens",
         invalidated_load,
-        (("invalidate", INVALIDATION, "'UNLINK', head, log,"),),
+        (("invalidate", INVALIDATION, "'UNLINK', head, log"),),
     ),
     Mutant(
         "invalidate removes the log",
         invalidated_load,
-        (("invalidate", INVALIDATION, "'UNLINK', head, tokens,"),),
+        (("invalidate", INVALIDATION, "'UNLINK', head, tokens"),),
     ),
 ]
 named = pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.guard for mutant in MUTANTS])

@@ -403,7 +403,7 @@ def test_read_from_a_replica(pair: Pair, namespace: str, tmp_path: Path) -> None
         assert pair.ask_replica("EXISTS", lab.keys.head(str(item))) == 1
         assert pair.ask_replica("GET", lab.keys.bucket(str(item), 0)).split()[1:] == [b"u1"]
         with Client.from_url(pair.replica.unix_url, namespace=namespace) as lost:
-            likes = lost.likes("likes", store=lab.store, options=SLOW)
+            likes = lost.likes("likes", store=lab.store, options=SLOW, on_down="raise")
             with pytest.raises(Unavailable, match="replica"):
                 likes.status(item, "me")
         assert lab.read(item, "me") == LikeStatus(True, 2)

@@ -154,7 +154,11 @@ def test_odd_rows_are_counted_repaired_and_removed(make_site, database_url, capl
     assert site.columns(1) == (3, 1, 2, -1)
     votes.preload([2])
     site.sql("UPDATE reactions SET kind = -1 WHERE item = 2")
-    assert {each.kind for each in votes.repair().differences} == {"rows", "count", "heart"}
+    assert {each.kind for each in votes.repair(erase=True).differences} == {
+        "rows",
+        "count",
+        "heart",
+    }
     votes.react(3, 7, 1)
     assert votes.forget_user(7) == 3
     assert site.rows() == {(1, None, -1), (1, 8, None)}

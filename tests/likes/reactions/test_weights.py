@@ -46,7 +46,7 @@ def test_statuses_the_column_and_repairs_use_the_weights(make_site, kind_type, u
 
     other = open_votes(site, weights={up: 5})  # The other kind weighs 0.
     assert other.status(1).score == 5
-    assert other.repair().differences
+    assert other.repair(erase=True).differences
     assert site.columns(1) == (2, 0, 0, 5)
 
 

@@ -240,7 +240,11 @@ def defaults_store(postgres_url: str) -> Iterator[SqlLikes]:
     engine = create_engine(postgres_url, connect_args={"options": "-c timezone=Asia/Tokyo"})
     defaults_metadata.create_all(engine)
     store = SqlLikes(
-        engine, item=defaults_items.c.id, count=defaults_items.c.like_count, likes=defaults_likes
+        engine,
+        item=defaults_items.c.id,
+        count=defaults_items.c.like_count,
+        likes=defaults_likes,
+        preserve_onupdate=False,
     )
     store.create_tables()
     store.epoch(SHARD)

@@ -99,6 +99,39 @@ def test_control_repair_erases_totals_as_its_advice_warns(make_site, votes, capl
 
 
 @likes_and_votes
+def test_only_an_erasing_repair_loses_a_total_without_the_option(make_site, votes):
+    class User:
+        pass
+
+    class Row:
+        pass
+
+    forum = Forum(make_site(), votes)
+    users = sa.Table("users", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
+    users.create(forum.site.engine)
+    forum.site.sql("INSERT INTO users VALUES (1)")
+    registry().map_imperatively(User, users)
+    registry().map_imperatively(Row, forum.site.table)
+    cache = forum.open(keep_totals=False)
+    track_changes(cache, user=User.id)
+    cache.preload([1, 2, 3])
+    for user in 7, 8:
+        forum.click(3, user, durability="committed")
+    assert cache.forget_user(2) == 2
+    with Session(forum.site.engine) as session, session.begin():
+        session.delete(session.get(User, 1))
+    with Session(forum.site.engine) as session, session.begin():
+        session.delete(session.query(Row).filter_by(who=7).one())  # The site's code counts this.
+    cache.invalidate(1)
+    cache.invalidate_all()
+    with pytest.raises(Refused, match="3 in all"):
+        cache.repair()
+    assert forum.stored() == [498, 8998, 42]
+    cache.repair(erase=True)
+    assert forum.stored() == [0, 0, 1]
+
+
+@likes_and_votes
 def test_check_samples_the_oldest_items(make_site, votes, caplog):
     forum = Forum(make_site(), votes)
     forum.site.sql("DELETE FROM reactions")

@@ -24,7 +24,7 @@ def main(
     rng = random.Random(user_prefix)
     engine = create_engine(database)
     truth: dict[str, bool] = {}
-    with Client.from_url(url, namespace=namespace, budget=20.0) as client:
+    with Client.from_url(url, namespace=namespace, timeout=20.0) as client:
         likes = client.likes(NAME, store=SqlLikes(engine, **TABLES), options=OPTIONS)
         for _ in range(count):
             item, user, liked = (

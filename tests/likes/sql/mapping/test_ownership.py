@@ -91,7 +91,7 @@ def test_store_repairs_the_rows_of_its_class(site):
         ("kinds", VOTES | {"counts": {1: Photo.like_count}}, [1, 7, 7]),
     ]:
         cache = site.open(name, **columns)
-        assert len(cache.repair().differences) == counts.count(1)
+        assert len(cache.repair(erase=True).differences) == counts.count(1)
         cache.check()
         assert cache.audit(sample=5).differences == ()
         assert site.take_counts() == counts
@@ -103,7 +103,7 @@ def test_check_reports_no_count_of_another_class(site, caplog):
     cache.check()
     assert "is 7 for item 3" in caplog.text
     assert "base class" not in caplog.text
-    cache.repair()
+    cache.repair(erase=True)
     caplog.clear()
     cache.check()
     assert "like_count" not in caplog.text
@@ -113,9 +113,9 @@ def test_check_reports_no_count_of_another_class(site, caplog):
 def test_control_with_the_base_class_repairs_every_row_as_its_advice_warns(site, caplog):
     cache = site.open("contents", item=Content.id, count=Content.like_count)
     cache.check()
-    difference = cache.repair().differences[0]
+    difference = cache.repair(erase=True).differences[0]
     for advice in caplog.text, difference.explanation:
-        assert advice.index("base class's columns") < advice.index("call repair()")
+        assert advice.index("base class's columns") < advice.index("call repair(erase=True)")
     assert explain(difference, repaired=True) == "the count column differs from the rows"
     assert site.take_counts() == [1, 1, 1]
 
@@ -125,6 +125,6 @@ async def test_async_store_repairs_the_rows_of_its_class(site, database_url, ser
     engine = create_async_engine(async_url(database_url))
     store = AsyncSqlLikes(engine, item=Content.id, count=Video.like_count, **TABLES)
     async with AsyncClient.from_url(server_url, namespace=namespace, timeout=30) as client:
-        await client.likes("videos", store=store, **OPTIONS).repair()
+        await client.likes("videos", store=store, **OPTIONS).repair(erase=True)
     await engine.dispose()
     assert site.take_counts() == [7, 1, 1]
