@@ -197,7 +197,7 @@ async def test_error_in_work_or_callback_releases_the_term(
     api: ElectionAdapter, rival: ElectionAdapter, where: str
 ) -> None:
     recorder = Recorder(api, fails=where)
-    election = api.election(identity="me", **LONG)
+    election = api.election(identity="me", on_error="raise", **LONG)
     campaign = api.start(election.run, recorder.work, **recorder.callbacks)
     if where == "stopped":
         await recorder.wait_for("work")
@@ -301,7 +301,7 @@ async def test_a_campaign_that_is_cancelled_stops_its_work_first(rival: Election
 
 @each_api
 async def test_resign_from_the_work_is_rejected(api: ElectionAdapter) -> None:
-    election = api.election(**LONG)
+    election = api.election(on_error="raise", **LONG)
 
     async def async_work(term: Any) -> None:
         await election.resign()
@@ -317,7 +317,7 @@ async def test_resign_from_the_work_is_rejected(api: ElectionAdapter) -> None:
 
 @eager_too
 async def test_resign_from_the_first_step_of_the_work_is_rejected(rival: ElectionAdapter) -> None:
-    election = rival.election(**LONG)
+    election = rival.election(on_error="raise", **LONG)
     async with asyncio.timeout(TIMEOUT):
         with pytest.raises(Refused, match="return"):
             await election.run(lambda term: election.resign())

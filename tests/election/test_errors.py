@@ -1,4 +1,4 @@
-"""A transient error ends the term. Anything else ends the campaign and is logged."""
+"""An error ends the term. With ``on_error="raise"``, all but transient ones end the campaign."""
 
 import asyncio
 import logging
@@ -16,7 +16,7 @@ DOWN = errors.Unavailable("down")
 @each_api
 @pytest.mark.parametrize("failing", ["work", "started", "stopped", "new_leader"])
 async def test_transient_errors_end_only_the_term(api, caplog, failing):
-    election, fences = api.election(retry=0.01), []
+    election, fences = api.election(retry=0.01, on_error="raise"), []
     pending = [
         errors.Unavailable("down"),
         errors.OutcomeUnknown("no reply"),
@@ -60,7 +60,7 @@ async def test_other_errors_end_the_campaign_and_are_logged(api, caplog, error):
     for work, stopped in ((fail, transient), (transient, fail)):
         caplog.clear()
         with pytest.raises(type(error)):
-            await api.call(api.election().run, work, stopped=stopped)
+            await api.call(api.election(on_error="raise").run, work, stopped=stopped)
         [record] = [record for record in caplog.records if "left election 'x'" in record.message]
         assert (record.levelname, record.exc_info[1]) == ("ERROR", error)
 
@@ -121,10 +121,7 @@ def test_oversized_description_is_rejected_before_it_is_encoded(client, monkeypa
 
 @each_api
 @pytest.mark.parametrize("failing", ["work", "started", "stopped", "new_leader"])
-async def test_newest_defaults_back_off_and_campaign_after_any_error(
-    open_adapter, kind, caplog, failing
-):
-    api = open_adapter(kind, defaults="0.5")
+async def test_candidate_backs_off_and_campaigns_after_any_error(api, caplog, failing):
     election, times = api.election(retry=0.01), []
 
     def fail(term):
@@ -151,7 +148,7 @@ async def test_error_during_a_cancellation_does_not_continue_the_campaign(rival)
         finally:
             raise ConnectionRefusedError
 
-    task = asyncio.create_task(rival.election(on_error="retry").run(work))
+    task = asyncio.create_task(rival.election().run(work))
     await began.wait()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):

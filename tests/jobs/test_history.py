@@ -1,8 +1,6 @@
 """``queue.history()`` and ``queue.workers()``."""
 
 import dataclasses
-import subprocess
-import sys
 
 import pytest
 
@@ -11,8 +9,7 @@ from fencepost.jobs import history
 from fencepost.jobs.protocol import NewJob, WorkerIdentity
 from fencepost.jobs.scripts import SCRIPTS
 from support.explore import mutate
-from support.releases import ALL_RELEASES, release_env
-from support.worlds.jobs import QueueDriver, ack_with, done, make_job
+from support.worlds.jobs import QueueDriver, ack_with, done
 
 
 def recording(client, scripts=SCRIPTS):
@@ -78,26 +75,3 @@ async def test_workers_leaves_out_the_silent(client, aclient, driver):
     workers = client.jobs("x").workers()
     assert [(worker.name, worker.silent) for worker in workers] == [("a", 0), ("b", 0)]
     assert await aclient.jobs("x").workers() == workers
-
-
-RELEASED_PROGRAM = """
-import sys, fencepost
-from fencepost.cli import main
-url, namespace = sys.argv[1:]
-queue = fencepost.Client.from_url(url, namespace=namespace).jobs("x", history=100)
-queue.job(name="task")(lambda: None).named("old").send()
-queue.worker().run(burst=True)
-main(["jobs", "--url", url, "--namespace", namespace, "show", "x", "new"])
-"""
-
-
-def test_release_1_0_shares_a_history(client, server_url):
-    driver = recording(client)
-    worker = WorkerIdentity("w")
-    driver.add(make_job("new"))
-    driver.turn(worker, 0, done(*driver.take(worker)))
-    command = [sys.executable, "-c", RELEASED_PROGRAM, server_url, client.namespace]
-    shown = subprocess.check_output(command, env=release_env(ALL_RELEASES["1.0.0"]), text=True)
-    assert "done by w task, epoch" in shown
-    entries = client.jobs("x").history()
-    assert [(entry.id, entry.task) for entry in entries] == [("old", ""), ("new", "task")]

@@ -50,10 +50,13 @@ class Job:
     epoch: int = 0
     worker: str = ""
     turn: int = 0
-    lease_expiry: int = 0
+    lease_expiry: float = 0
     tries: int = 0
     crashes: int = 0
     unseen: int = 0
+    retrying: bool = False
+    lease: float = 2
+    max_crashes: int = CRASHES
 
 
 @dataclasses.dataclass
@@ -117,6 +120,12 @@ class QueueModel(RuleBasedStateMachine):
             )
         )
         holder = self.holders.get(key, id) if window != "-" else id
+        asks_for_new_work = moves or window == "p"  # Otherwise it is a duplicate of the same call.
+        if holder != id and asks_for_new_work and id not in self.jobs:
+            old = self.jobs[holder]
+            if old.retrying and old.state == "waits":  # It becomes the notice of its replacement.
+                self.jobs[holder] = Job(self.now, 0, "-", "-", lease=0.5, max_crashes=3)
+                holder = id
         if holder != id:
             assert stored_id == holder
             runs = self.jobs[holder].state == "runs"
@@ -215,6 +224,7 @@ class QueueModel(RuleBasedStateMachine):
         if ack.verdict == "D":
             self._remove(ack.id)
             return True
+        job.retrying = ack.verdict == "R"
         if ack.verdict in "RX":
             job.tries += 1
         if ack.verdict == "X":
@@ -229,11 +239,12 @@ class QueueModel(RuleBasedStateMachine):
         # The earliest lease is reclaimed first, and wins a contested unique key.
         for id, job in sorted(self.jobs.items(), key=lambda item: (item[1].lease_expiry, item[0])):
             if job.state == "runs" and job.lease_expiry <= self.now:
+                job.retrying = False
                 if self.workers[job.worker].confirmed >= job.turn:
                     job.crashes += 1
                 else:
                     job.unseen += 1
-                if job.crashes >= CRASHES or job.unseen >= 10:
+                if job.crashes >= job.max_crashes or job.unseen >= 10:
                     self._dead_letter(id)
                 else:
                     job.state, job.due = "waits", self.now
@@ -261,7 +272,7 @@ class QueueModel(RuleBasedStateMachine):
             )
             self.epoch = job.epoch = claim.epoch
             job.state, job.worker, job.turn = "runs", worker.identity.name, worker.identity.turn
-            job.lease_expiry = self.now + 2
+            job.lease_expiry = self.now + job.lease
             if job.window == "p" and self.holders.get(job.key) == claim.id:
                 del self.holders[job.key]
             worker.claims.append(claim)

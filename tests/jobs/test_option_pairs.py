@@ -3,19 +3,17 @@
 import dataclasses
 
 import pytest
-from support.defaults import NEWEST
 
 from fencepost.jobs import TaskOptions
 from fencepost.testing import AsyncDueJobs, DueJobs
 from support.option_pairs import BEHAVIOURS, VALUES, behave, covering_sets, expected_run
 
 every_pair = pytest.mark.parametrize("options", covering_sets(VALUES))
-both_defaults = pytest.mark.parametrize("defaults", [None, NEWEST])
 
 
-def assert_outcomes(options, defaults, calls, states):
+def assert_outcomes(options, calls, states):
     for behaviour, state in zip(BEHAVIOURS, states, strict=True):
-        attempts, succeeds = expected_run(behaviour, options, 60 if defaults else 3)
+        attempts, succeeds = expected_run(behaviour, options, 60)
         finished = "gone" if options.get("result_ttl") == 0 else "done"
         assert (calls.count(behaviour), state) == (attempts, finished if succeeds else "dead")
 
@@ -25,9 +23,8 @@ def test_every_option_has_values():
     assert names - {"name"} == VALUES.keys() - {"key"}
 
 
-@both_defaults
 @every_pair
-def test_function(client, defaults, options):
+def test_function(client, options):
     queue = client.jobs("mail")
     calls = []
 
@@ -39,14 +36,13 @@ def test_function(client, defaults, options):
     if options.get("key"):
         assert send.send("succeeds").id == handles[0].id
     DueJobs(queue).advance(days=1)
-    assert_outcomes(options, defaults, calls, [handle.status().state for handle in handles])
+    assert_outcomes(options, calls, [handle.status().state for handle in handles])
     if options.get("result_ttl") != 0:
         assert handles[0].result() == "succeeds"
 
 
-@both_defaults
 @every_pair
-async def test_coroutine(aclient, defaults, options):
+async def test_coroutine(aclient, options):
     queue = aclient.jobs("mail")
     calls = []
 
@@ -56,4 +52,4 @@ async def test_coroutine(aclient, defaults, options):
 
     handles = [await send.send(behaviour) for behaviour in BEHAVIOURS]
     await AsyncDueJobs(queue).advance(days=1)
-    assert_outcomes(options, defaults, calls, [(await handle.status()).state for handle in handles])
+    assert_outcomes(options, calls, [(await handle.status()).state for handle in handles])

@@ -401,7 +401,9 @@ def test_debounce_resets_the_failure_count(driver: QueueDriver) -> None:
     driver.add(make_job("1", window="r", key="k"))
     identity = WorkerIdentity(A)
     [claim] = driver.take(identity)
-    driver.turn(identity, 0, ack_with(claim, "R", 60_000, "no"))
+    driver.turn(identity, 0, ack_with(claim, "R", 0, "no"))
+    [claim] = driver.take(identity)
+    driver.turn(identity, 0, ack_with(claim, "S", 60_000, "snoozed"))  # A retry would be replaced.
     assert driver.status("1").counts.tries == 1
     assert driver.verdicts(make_job("2", window="r", key="k", moves=True)) == ["moved"]
     [claim] = driver.take(identity)

@@ -1,4 +1,4 @@
-"""Leases on a server that evicts, the sweep of their records, and earlier releases beside them."""
+"""Leases on a server that evicts, the sweep of their records, and the previous release beside them."""
 
 import subprocess
 import sys
@@ -13,12 +13,12 @@ from fencepost.cli import main
 from fencepost.lock import sweep
 from fencepost.lock.protocol import AcquireRequest
 from support.adapters.lock import renewed_sync
-from support.releases import EARLY_RELEASES, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.require import require
 from support.servers.valkey import MATRIX, ServerProcess, find_binary
 from support.until import until_sync
 
-# These are expressions, so that a process of an earlier release can evaluate them too.
+# These are expressions, so that a process of the previous release can evaluate them too.
 KINDS = (
     "client.lock('x', ttl=600)",
     "client.semaphore('x', permits=1, ttl=600)",
@@ -27,7 +27,7 @@ KINDS = (
 )
 EVALUATOR = """
 import sys, fencepost
-with fencepost.Client.from_url(sys.argv[1], budget=30) as client:
+with fencepost.Client.from_url(sys.argv[1], timeout=30, defaults="1.0") as client:
     for line in sys.stdin:
         print(bool(eval(line)), flush=True)
 """
@@ -46,12 +46,12 @@ def client(request):
         yield client
 
 
-@pytest.fixture(params=EARLY_RELEASES.values(), ids=EARLY_RELEASES)
-def old(request, client):
-    """Evaluates an expression in a process of an earlier release, and returns its truth."""
+@pytest.fixture
+def old(client):
+    """Evaluates an expression in a process of the previous release, and returns its truth."""
     with subprocess.Popen(
         [sys.executable, "-c", EVALUATOR, client.location],
-        env=release_env(request.param),
+        env=release_env(PREVIOUS_RELEASE),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -200,7 +200,7 @@ def test_old_and_new_processes_exclude_each_other(client, old):
         with lock as lease:
             assert not old(f"{kind}.try_acquire()")
             evict(client)
-            renewed_sync(lease)  # This restores the keys that earlier releases read.
+            renewed_sync(lease)  # This restores the evicted keys.
             assert not old(f"{kind}.try_acquire()")
     for kind, lock in list(locks(client).items())[:3]:
         crash(client, lock)

@@ -42,7 +42,8 @@ def test_restart_on_a_restored_dump_discards_the_stale_cache(
     with application(restored) as (engine, likes):
         # Under a new name, it could as well be a staging copy that must not get the pending like.
         with pytest.raises(ConfigMismatch, match="pending changes"):
-            likes.status(1, "after")
+            likes.like(1, "refused")
+        assert likes.status(1).count == 1  # A read answers from SQL meanwhile.
         likes.adopt_database()
         assert not likes.status(1, "after").liked
         assert likes.drain() == 0

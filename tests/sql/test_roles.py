@@ -123,7 +123,7 @@ def test_read_only_sqlite_file_is_reported(tmp_path):
 
 @on_postgres
 def test_sequences_need_their_own_grant(site):
-    site.sql(  # Releases up to 0.2.0 created the outbox with a serial column.
+    site.sql(  # An existing outbox may have a serial column.
         "ALTER TABLE fencepost_outbox DROP COLUMN number",
         "ALTER TABLE fencepost_outbox ADD COLUMN number BIGSERIAL PRIMARY KEY",
     )

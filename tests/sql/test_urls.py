@@ -24,7 +24,7 @@ def rewritten(url, scheme, **query):
     ("database", "scheme", "query"),
     [
         ("postgres", "postgresql+asyncpg", {"ssl": "prefer", "prepared_statement_cache_size": "0"}),
-        ("postgres", "postgresql+asyncpg", {"sslmode": "prefer"}),  # Earlier releases took this.
+        ("postgres", "postgresql+asyncpg", {"sslmode": "prefer"}),
         ("postgres", "postgresql+psycopg_async", {"sslmode": "prefer"}),
         ("postgres", "postgresql+psycopg2", {"connect_timeout": "30"}),
         ("postgres", "postgresql+pg8000", {"application_name": "shop"}),

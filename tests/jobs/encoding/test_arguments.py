@@ -153,7 +153,7 @@ MOMENTS = st.datetimes(datetime(1900, 1, 1), datetime(2200, 1, 1), timezones=OFF
         max_leaves=8,
     )
 )
-def test_offsets_survive_any_nesting_and_old_workers_get_the_same_instants(value):
+def test_offsets_survive_any_nesting_and_the_instants_need_no_zones(value):
     body = record.pack("task", (value,), {}, 100_000)
     assert repr(record.unpack(b"1 \n" + body).args) == repr([value])
     assert repr(record.unpack_value(record.pack_value(value, "it"))) == repr(value)

@@ -17,13 +17,13 @@ from fencepost.jobs import Backoff, outbox, this_job
 from fencepost.jobs.encoding.digest import call_digest
 from fencepost.jobs.encoding.record import unpack
 from fencepost.jobs.scripts import SCRIPTS
+from fencepost.jobs.worker.attempts import Attempts
 from fencepost.testing import AsyncDueJobs, DueJobs
 from support import preloaded
 from support.explore import mutate
-from support.releases import RELEASE_0_7, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.until import until_sync
 
-RELEASE_0_8_0 = "c73e3b2e"
 EVERY_1000_S = Backoff(1000, factor=1, jitter=0)
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 PARIS = NOON.astimezone(ZoneInfo("Europe/Paris"))
@@ -266,9 +266,13 @@ def test_job_gets_the_later_of_two_datetimes(client):
 
 
 @pytest.mark.parametrize("duplicate", [True, False], ids=["duplicate", "control"])
-def test_duplicate_extends_the_next_attempt_without_a_fixed_deadline(client, duplicate):
-    shop = Shop(client, expires=60, fixed_deadline=False)
-    job = shop.retrying(42)
+def test_duplicate_extends_a_stored_retry_whose_expiry_is_a_duration(
+    client, monkeypatch, duplicate
+):
+    shop = Shop(client, expires=60)
+    with monkeypatch.context() as patch:
+        patch.setattr(Attempts, "fix_deadline", lambda *_: None)
+        job = shop.retrying(42)
     job.move(at=datetime.now(UTC) - timedelta(minutes=5))
     if duplicate:
         shop.credit.send(42)
@@ -294,27 +298,31 @@ def test_previous_release_runs_a_job_whose_deadline_was_extended(client, server_
     shop.queue.retry_now()
     program = f"""
 from fencepost import Client
-with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
+with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1.0") as client:
     queue = client.jobs("q")
     queue.job(name="credit")(lambda order: order)
     queue.worker().run(burst=True)
 """
-    preloaded.CLIENT.run([sys.executable, "-c", program], env=release_env(RELEASE_0_7), check=True)
+    preloaded.CLIENT.run(
+        [sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True
+    )
     assert job.result() == 42
 
 
-def test_job_of_the_last_release_keeps_a_deadline_that_a_duplicate_removed(client, server_url):
+def test_duplicate_removes_the_deadline_of_a_job_of_the_previous_release(client, server_url):
     program = f"""
 from fencepost import Client
 from fencepost.jobs import Backoff
-with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
+with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1.0") as client:
     queue = client.jobs("q")
     task = queue.job(name="credit", key=lambda order: "credit", backoff=Backoff(1000))(lambda order: 1 / 0)
     print(task.expires(9000).send(42).id)
     queue.worker().run(burst=True)
 """
     command = [sys.executable, "-c", program]
-    id = preloaded.CLIENT.check_output(command, env=release_env(RELEASE_0_8_0), text=True).strip()
+    id = preloaded.CLIENT.check_output(
+        command, env=release_env(PREVIOUS_RELEASE), text=True
+    ).strip()
     shop = Shop(client)
     shop.during_attempt = lambda: shop.credit.send(42)
     shop.queue.retry_now()

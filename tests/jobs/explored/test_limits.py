@@ -88,11 +88,11 @@ def two_workers(scratch, limits, check, scripts=SCRIPTS, **options):
     return run(scratch, world, limited(limits), actors, check, **options)
 
 
-def debounced(scratch, scripts=SCRIPTS, limits="d", **options):
+def debounced(scratch, scripts=SCRIPTS, limits="d", verdict="S", **options):
     world = JobsWorld(scripts)
     first, second = (make_job(id, "0", window="p", key="k", limits=limits) for id in "12")
     actors = {
-        "a": world.worker(verdict="R"),
+        "a": world.worker(verdict=verdict),
         "b": world.worker(),
         "s": world.sender(second._replace(moves=True)),
     }
@@ -169,6 +169,10 @@ def test_debounced_job_follows_its_predecessor(scratch, limits):
     clean(debounced(scratch, limits=limits))
 
 
+def test_debounced_job_follows_or_replaces_a_predecessor_that_fails(scratch):
+    clean(debounced(scratch, verdict="R"))
+
+
 @pytest.mark.explore
 def test_debounced_job_follows_a_predecessor_whose_worker_crashes(scratch):
     environment = {"x": tick(30_000)}
@@ -182,7 +186,7 @@ def test_debounced_job_follows_a_predecessor_whose_worker_crashes(scratch):
         ("return current_key ~= key or", "return true or", "before its predecessor"),
         ("if key ~= '' then", "if false then", "is lost"),
     ],
-    ids=["running", "retry", "wake-up"],
+    ids=["running", "snooze", "wake-up"],
 )
 def test_each_guard_of_debouncing_is_necessary(scratch, old, new, phrase):
     found(debounced(scratch, mutate(SCRIPTS, "turn", old, new)), phrase)

@@ -231,7 +231,7 @@ def test_handler_that_hangs_does_not_stop_a_relay(client, database_url, hang, mo
 def test_process_handles_its_records_at_exit_and_leaves_a_handler_that_hangs():
     program = """
 import logging, threading, time
-from fencepost.jobs import log_thread
+from fencepost.jobs.logs import log_thread
 from fencepost.jobs.logs.log import log
 
 class Mail(logging.Handler):

@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-from dataclasses import replace
 
 import pytest
 from sqlalchemy import create_engine
@@ -11,7 +10,6 @@ from fencepost._core.port import run_sync
 from fencepost.jobs import Backoff, Snooze, outbox, service
 from fencepost.jobs.outbox import protocol
 from fencepost.jobs.protocol import server_time_ms
-from fencepost.jobs.scripts import SCRIPTS
 from fencepost.testing import DueJobs
 from support.explore import mutate
 from support.until import until
@@ -106,17 +104,12 @@ def test_rows_run_if_the_direct_job_no_longer_waits(client, state):
     assert prices.work() == ([11] if state == "cancelled" else [20, 11])
 
 
-@pytest.mark.parametrize(
-    ("error", "older_worker"), [(Snooze(1000), False), (OSError(), False), (OSError(), True)]
-)
-def test_row_runs_if_the_direct_job_waits_for_another_attempt(client, error, older_worker):
+@pytest.mark.parametrize("error", [Snooze(1000), OSError()])
+def test_row_runs_if_the_direct_job_waits_for_another_attempt(client, error):
     def fail():
         raise error
 
     prices = Prices(client)
-    if older_worker:
-        scripts = mutate(SCRIPTS, "turn", "if unmarked then", "if false then")
-        prices.queue.binding.context = replace(prices.queue.binding.context, scripts=scripts)
     prices.steps.append(fail)
     prices.push.send(20)
     prices.advance(2)

@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import secrets
-import sys
 
 import pytest
 from sqlalchemy import NullPool, create_engine, delete, event, make_url
@@ -12,13 +11,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import fencepost.cache.views.sessions.sqlalchemy  # noqa: F401  # Its listeners apply to every engine.
 from fencepost._core.port import run_sync
 from fencepost.errors import LockTimeout, Unavailable
-from fencepost.jobs import RateLimit, outbox
+from fencepost.jobs import outbox
 from fencepost.jobs.outbox import AsyncRelay, Relay, protocol, store
 from fencepost.jobs.protocol import ms, server_time_ms
 from fencepost.sql import dialects
 from fencepost.sql.transactions import transact
-from support import preloaded
-from support.releases import release_env
 from support.servers.databases import DATABASES, async_url
 
 
@@ -192,28 +189,3 @@ async def test_other_drivers_and_begin_immediate_do_not_wait(engine, aclient, ta
     with long_transaction(engine, task):
         assert await relay.once() == 25
     assert (await relay.once(), backlog(engine)) == (1, 0)
-
-
-OLD_RELAY = """
-import sys
-from sqlalchemy import create_engine
-from fencepost import Client
-from fencepost.jobs import outbox
-
-engine = create_engine(sys.argv[3])
-outbox.create_tables(engine)
-with Client.from_url(sys.argv[1], namespace=sys.argv[2], budget=60) as client:
-    with engine.begin() as connection:
-        outbox.add(connection, client.jobs("q").task("mail"))
-    assert outbox.Relay(client, engine).once() == 3
-"""
-
-
-@pytest.mark.parametrize("url", ["postgres"], indirect=True)
-def test_previous_release_uses_a_new_table_and_relays_limited_jobs(engine, url, client, server_url):
-    queue = client.jobs("q")
-    commit(engine, queue.job(name="mail", rate_limit=RateLimit(1, 3600))(lambda: None), 2)
-    command = [sys.executable, "-c", OLD_RELAY, server_url, client.namespace, url]
-    preloaded.SQL.run(command, env=release_env("dcda952"), check=True, timeout=120)
-    queue.worker().run(burst=True)
-    assert (queue.count().ready, queue.count().limited) == (2, 2)

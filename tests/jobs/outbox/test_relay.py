@@ -7,7 +7,7 @@ from sqlalchemy import create_engine, func, select
 
 from fencepost.jobs import outbox
 from support import preloaded
-from support.releases import RELEASE_0_7, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.until import until_sync
 from support.worlds.jobs import keys_of
 
@@ -40,10 +40,10 @@ def shop(client, database_url):
 
 
 @pytest.mark.parametrize(
-    ("window", "charged"), [(None, [0, 1, 2]), (0, [])], ids=["kept", "control"]
+    ("options", "charged"), [({}, [0, 1, 2]), ({"confirm_after": 0}, [])], ids=["kept", "control"]
 )
-def test_jobs_that_the_server_lost_are_delivered_again(client, shop, window, charged):
-    assert outbox.Relay(client, shop.engine, confirm_after=window).once() == 3
+def test_jobs_that_the_server_lost_are_delivered_again(client, shop, options, charged):
+    assert outbox.Relay(client, shop.engine, **options).once() == 3
     client.command("DEL", *keys_of(client))
     outbox.Relay(client, shop.engine, batch=2).once()
     assert shop.work() == charged
@@ -65,11 +65,13 @@ def test_relay_of_the_previous_release_repeats_no_kept_row(client, shop, server_
     shop.work()
     program = f"""
 import fencepost.jobs.outbox, sqlalchemy
-with fencepost.Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
+with fencepost.Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1.0") as client:
     fencepost.jobs.outbox.Relay(client, sqlalchemy.create_engine("{shop.engine.url}")).once()
 """
-    preloaded.SQL.run([sys.executable, "-c", program], env=release_env(RELEASE_0_7), check=True)
-    assert (shop.rows(), shop.work()) == (0, [0, 1, 2])
+    preloaded.SQL.run(
+        [sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True
+    )
+    assert (shop.rows(), shop.work()) == (3, [0, 1, 2])
 
 
 class Editor:

@@ -210,15 +210,11 @@ def test_timed_out_child_records_its_stack_and_cleans_up(work, queue, marked, tm
 
 
 @linux_only
-@pytest.mark.parametrize(
-    ("mode", "tasks"),
-    [((), ["sync_hang"]), (("--processes", "2"), ["native_hang", "stubborn_hang"])],
-    ids=["threads", "processes"],
-)
-def test_handler_that_cannot_be_interrupted_still_shows_where_it_hung(work, queue, mode, tasks):
+def test_handler_that_cannot_be_interrupted_still_shows_where_it_hung(work, queue):
+    tasks = ["native_hang", "stubborn_hang"]
     for task in tasks:
         queue.task(task).send()
-    assert work("--burst", *mode).wait(WAIT) == 0
+    assert work("--burst", "--processes", "2").wait(WAIT) == 0
     assert sorted(job.task for job in queue.dead.list() if job.task in job.traceback) == tasks
 
 

@@ -16,7 +16,7 @@ from fencepost.dashboard.queries.queues import read_queue
 from fencepost.jobs import Backoff, JobFailed, RateLimit, Snooze, TaskOptions, this_job
 from fencepost.jobs.worker import attempts as worker_attempts
 from fencepost.testing import DueJobs
-from support.releases import RELEASE_0_7, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.until import until_sync
 from support.worlds.jobs import keys_of
 
@@ -40,10 +40,6 @@ OPTIONS = {
     "concurrency": ({"concurrency": 1}, 4),
     "rate_limit": ({"rate_limit": RateLimit(5, per=1)}, 4),
     "ignore_fields": ({"ignore_fields": "*"}, 4),
-    "hold_on_timeout": ({"hold_on_timeout": True, "concurrency": 1}, 4),
-    "wait_on_timeout": ({"wait_on_timeout": True}, 4),
-    "fixed_deadline": ({"fixed_deadline": False, "expires": 2000}, 4),
-    "replace_retries": ({"replace_retries": False, **KEYED}, 4),
 }
 
 
@@ -166,6 +162,7 @@ def test_handler_that_exceeds_its_time_limit(client, caplog, monkeypatch, engine
     assert ("is hung" in caplog.text, engine.pool.checkedout()) == (hangs, 0)
     assert (len(site.attempts), site.effects) == (1, [0])
     assert "exceeded its time_limit" in caplog.text
+    assert "in hold_connection" in caplog.text or not hangs
     report = site.report()
     assert report.overrunning == report.running == report.ready == report.retrying == 0
     assert not site.uploads
@@ -174,8 +171,8 @@ def test_handler_that_exceeds_its_time_limit(client, caplog, monkeypatch, engine
 
 @pytest.mark.parametrize("waits", [True, False], ids=["waits", "control"])
 def test_slow_jobs_hold_no_more_connections_than_slots(client, engine, monkeypatch, waits):
-    monkeypatch.setattr(worker_attempts, "MIN_HANG_TIME", 3600)
-    site = Site(client, time_limit=0.02, wait_on_timeout=waits)
+    monkeypatch.setattr(worker_attempts, "MIN_HANG_TIME", 3600 if waits else 0)
+    site = Site(client, time_limit=0.02)
     proceed = threading.Event()
     site.fault = lambda: hold_connection(engine, proceed)
     site.queue.add_many([site.task.message(0) for _ in range(4)])
@@ -278,8 +275,12 @@ def test_newer_job_replaces_one_that_waits_for_a_retry(client, caplog, options):
 
 @pytest.mark.parametrize("replaces", [True, False], ids=["replaces", "control"])
 def test_debounced_job_that_arrives_during_the_failing_attempt(client, replaces):
-    site = Site(client, **KEYED, debounce=1, replace_retries=replaces)
-    site.fault = lambda: (site.task.send(1), site.fail())
+    def snooze():
+        raise Snooze(1500)
+
+    site = Site(client, **KEYED, debounce=1)
+    end = site.fail if replaces else snooze
+    site.fault = lambda: (site.task.send(1), end())
     site.advance(5)
     assert site.effects == ([1] if replaces else [])
 
@@ -302,39 +303,15 @@ def test_retry_now_leaves_delayed_and_snoozed_jobs(client):
     assert (site.advance(0), site.queue.retry_now()) == (1, 0)
 
 
-def test_previous_release_cancels_a_replaced_job_and_retries_another(client, server_url):
-    site = Site(client, **KEYED, expires=9000)
-    site.advance(0)
-    retried = site.task.send(0.0)  # The same arguments would be a duplicate.
-    site.advance(0)
-    newest = site.task.send(1)
-    failed = client.jobs("q").task("save").send(0)
-    site.queue.handle(failed.id).move(hours=1)
-    program = f"""
-from fencepost import Client
-with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
-    queue = client.jobs("q")
-    queue.job(name="save")(lambda version: version)
-    queue.worker().run(burst=True)
-"""
-    command = [sys.executable, "-c", program]
-    subprocess.run(command, env=release_env(RELEASE_0_7), check=True)
-    assert (retried.status().state, newest.result()) == ("cancelled", 1)
-    site.advance(hours=1)
-    assert site.queue.retry_now() == 1
-    subprocess.run(command, env=release_env(RELEASE_0_7), check=True)
-    assert (failed.result(), site.report().retrying) == (0, 0)
-
-
 def test_sender_of_the_previous_release_loses_no_job_behind_a_retry(client, server_url):
     site = Site(client, **KEYED, debounce=1)
     site.advance(5)
     program = f"""
 from fencepost import Client
-with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
+with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1.0") as client:
     job = client.jobs("q").job(name="save", key=lambda version: "document", debounce=1)
     job(lambda version: None).send(1)
 """
-    subprocess.run([sys.executable, "-c", program], env=release_env(RELEASE_0_7), check=True)
+    subprocess.run([sys.executable, "-c", program], env=release_env(PREVIOUS_RELEASE), check=True)
     site.advance(hours=1)
     assert site.effects == [1]

@@ -11,11 +11,6 @@ from fencepost.jobs.worker import attempts, blocked_loop, loop, renewer, restart
 from support.until import until, until_sync
 
 
-@pytest.fixture
-def defaults():
-    return "0.8"
-
-
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch):
     monkeypatch.setattr(attempts, "MIN_HANG_TIME", 0)
@@ -96,9 +91,8 @@ async def test_restart_is_called_off_if_the_hung_job_ends(site, caplog):
     assert not site.service._restart.pending
 
 
-@pytest.mark.parametrize("wait_on_timeout", [True, False])
 @pytest.mark.parametrize("hung", [True, False])
-async def test_blocked_loop_is_logged_once(site, caplog, monkeypatch, hung, wait_on_timeout):
+async def test_blocked_loop_is_logged_once(site, caplog, monkeypatch, hung):
     monkeypatch.setattr(attempts, "MIN_HANG_TIME", 0 if hung else 3600)
     checks = []
     check = blocked_loop.LoopMonitor.check
@@ -109,7 +103,7 @@ async def test_blocked_loop_is_logged_once(site, caplog, monkeypatch, hung, wait
         checks.clear()
         until_sync(lambda: len(checks) > 10)
 
-    @site.feeds.job(time_limit=0.001, wait_on_timeout=wait_on_timeout)
+    @site.feeds.job(time_limit=0.001)
     async def poll():
         blocking_library()
 

@@ -14,7 +14,7 @@ from fencepost.jobs.outbox import protocol as relaying
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.jobs.worker import connections, idle, loop, sorter
 from fencepost.lock.scripts import SCRIPTS as LOCK_SCRIPTS
-from support.releases import ALL_RELEASES, release_env
+from support.releases import PREVIOUS_RELEASE, release_env
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
 from support.worlds.jobs import QueueDriver, make_job
@@ -23,7 +23,7 @@ HOUR = 3600
 OLD_PROGRAM = """
 import os, sys
 from fencepost import Client
-queue = Client.from_url(sys.argv[1], namespace=sys.argv[2]).jobs("x")
+queue = Client.from_url(sys.argv[1], namespace=sys.argv[2], defaults="1.0").jobs("x")
 """
 
 
@@ -51,7 +51,7 @@ def hurried(monkeypatch):
 def run_old(server_url, namespace):
     def run(code):
         command = [sys.executable, "-c", OLD_PROGRAM + code, server_url, namespace]
-        subprocess.run(command, env=release_env(ALL_RELEASES["0.8.0"]), check=True, timeout=120)
+        subprocess.run(command, env=release_env(PREVIOUS_RELEASE), check=True, timeout=120)
 
     return run
 
@@ -163,14 +163,16 @@ def test_idle_worker_keeps_polling_a_full_server(private, hurried):
     ],
     ids=["ready", "delayed", "limited", "crashed"],
 )
-def test_next_check_finds_the_work_of_release_0_8(driver, run_old, code):
+def test_next_check_finds_the_work_of_the_previous_release(driver, run_old, code):
     driver.add(make_job("later", when=f"+{HOUR * 1000}"))
     check = idle_check(driver)
     run_old(code)
     assert run_sync(check.finds_work())
 
 
-def test_next_declaration_removes_a_limit_of_release_0_8(client, driver, run_old, monkeypatch):
+def test_next_declaration_removes_a_limit_of_the_previous_release(
+    client, driver, run_old, monkeypatch
+):
     monkeypatch.setattr(sorter, "DECLARE_INTERVAL", 0)
     monkeypatch.setattr(sorter, "LIVE_TIME", 0.001)
     task = client.jobs("x").job(name="note")(lambda: None)

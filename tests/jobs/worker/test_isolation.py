@@ -174,12 +174,13 @@ async def test_exit_in_a_subtask_does_not_end_the_applications_loop(aclient):
     assert asyncio.get_running_loop().get_task_factory() is None
 
 
-def test_timed_out_threads_free_their_slots_up_to_a_bound(client, release, monkeypatch, caplog):
+def test_hung_threads_free_their_slots_up_to_a_bound(client, release, monkeypatch, caplog):
     monkeypatch.setattr(loop, "MAX_ABANDONED", 1)
     monkeypatch.setattr(loop, "POLL_INTERVAL", 0.02)
+    monkeypatch.setattr(attempts, "MIN_HANG_TIME", 0)
     queue, lost = client.jobs("q"), []
 
-    @queue.job(time_limit=0.02, retries=0, wait_on_timeout=False)
+    @queue.job(time_limit=0.02)
     def hangs():
         release.wait()
         lost.append(this_job().lost)
@@ -187,9 +188,8 @@ def test_timed_out_threads_free_their_slots_up_to_a_bound(client, release, monke
     hung = [hangs.send(), hangs.send()]
     healthy = queue.job()(lambda: 7).send()
     with queue.worker(concurrency=1) as worker:
-        for handle in hung:
-            with pytest.raises(JobFailed, match="time_limit"):
-                handle.result(wait=TIMEOUT)
+        until_sync(lambda: caplog.text.count("is hung") == len(hung))
+        until_sync(lambda: "abandoned" in caplog.text)
         assert (worker.abandoned, worker.healthy, healthy.status().state) == (2, False, "ready")
         release.set()
         assert healthy.result(wait=TIMEOUT) == 7
@@ -211,22 +211,23 @@ def test_busy_worker_stays_healthy_and_cancelling_frees_a_slot(client, release, 
     assert not worker.healthy
 
 
-async def test_coroutine_that_ignores_its_time_limit_is_abandoned(aclient, monkeypatch):
+async def test_coroutine_that_ignores_its_time_limit_keeps_its_claim(aclient, monkeypatch):
     monkeypatch.setattr(attempts, "CANCEL_TIMEOUT", 0.01)
     queue, release = aclient.jobs("q"), asyncio.Event()
 
-    @queue.job(time_limit=0.01, retries=0, wait_on_timeout=False)
+    @queue.job(time_limit=0.01)
     async def stubborn():
         while not release.is_set():
             with contextlib.suppress(asyncio.CancelledError):
                 await release.wait()
 
     handle, worker = await stubborn.send(), queue.worker()
-    await worker.run(burst=True)
-    abandoned = worker.abandoned
-    release.set()
-    assert ((await handle.status()).state, abandoned) == ("dead", 1)
-    await until(lambda: worker.abandoned == 0)
+    async with worker:
+        await until(lambda: worker.abandoned == 1)
+        state = (await handle.status()).state
+        release.set()
+        await handle.result(wait=TIMEOUT)
+    assert (state, worker.abandoned, worker.counts["begun"]) == ("running", 0, 1)
 
 
 @pytest.mark.parametrize("rule", ["off", "-@scripting"])

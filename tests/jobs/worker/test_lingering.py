@@ -102,15 +102,13 @@ def test_cancelled_handler_keeps_its_share(make_app):
         until_sync(lambda: 1 in app.started)
 
 
-@pytest.mark.parametrize("holds", [True, False], ids=["holds", "control"])
-def test_timed_out_thread_keeps_its_share(make_app, holds):
-    app = make_app(time_limit=0.5, retries=0, hold_on_timeout=holds, wait_on_timeout=False)
+def test_timed_out_thread_keeps_its_share(make_app):
+    app = make_app(time_limit=0.5)
     with app.queue.worker():
-        until_sync(lambda: app.job and app.first.status().state == "dead")
-        if holds:
-            app.wait_for_renewal(app.driver.keys.expiries, f"s~{app.job.fence}")
-            assert app.started == [0]
-            app.proceed.set()
+        until_sync(lambda: app.job and app.job.overran)
+        app.wait_for_renewal(app.driver.keys.claimed, "first")
+        assert app.started == [0]
+        app.proceed.set()
         until_sync(lambda: 1 in app.started)
 
 

@@ -4,7 +4,6 @@ from typing import Literal
 
 import pydantic
 import pytest
-from support.defaults import every_defaults
 
 from fencepost.jobs import Backoff, Retry, Snooze, this_job
 from fencepost.jobs.worker.reporting import REPEATS_PER_MINUTE
@@ -24,7 +23,6 @@ async def async_typo():
     return typo()
 
 
-@every_defaults
 @pytest.mark.parametrize("handler", [typo, async_typo])
 def test_first_failure_and_death_are_errors_and_retries_are_warnings(client, caplog, handler):
     queue = client.jobs("q")

@@ -1,8 +1,6 @@
 """Limits that a deployment changes, and bursts of jobs whose limits a worker must compute."""
 
 import functools
-import sys
-from collections import Counter
 
 import pytest
 
@@ -12,9 +10,7 @@ from fencepost.jobs.limits import stamp_of, task_limits
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.jobs.worker import sorter
 from fencepost.testing import DueJobs
-from support import preloaded
 from support.explore import mutate
-from support.releases import RELEASES, release_env
 from support.until import until_sync
 from support.worlds.jobs import CLOCKED, QueueDriver
 
@@ -194,43 +190,3 @@ def test_stamp_follows_the_code_of_the_key():
     keys += [functools.partial(by_host, "a"), functools.partial(by_host, "b"), str, int]
     assert len(set(map(stamp, keys))) == len(keys)
     assert stamp(nth(1)) == stamp(nth(1))
-
-
-RELEASE_0_4 = """
-import sys
-from fencepost import Client
-from fencepost.jobs import RateLimit
-
-with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
-    queue = client.jobs("x")
-    rate = RateLimit(int(sys.argv[3]), 3600, key=lambda host, page: host)
-    fetch = queue.job(name="fetch", rate_limit=rate, concurrency=1)(lambda host, page: None)
-    queue.job(name="plain")(lambda: None)
-    for page in range(3):
-        fetch.named(f"old {sys.argv[3]} {page}").send("a", page)
-    for _ in range(3):  # Each run restores the index of the jobs that the previous one skipped.
-        queue.worker().run(burst=True)
-"""
-
-
-def test_release_0_4_shares_the_limits_and_loses_no_job_in_a_rollback(client, server_url):
-    def run_old(limit):
-        command = [sys.executable, "-c", RELEASE_0_4, server_url, client.namespace, str(limit)]
-        preloaded.CLIENT.run(command, env=release_env(RELEASES["0.4.0"]), check=True, timeout=120)
-
-    task = release(client, [], rate_limit=RateLimit(5, HOUR, key=by_host), concurrency=1)
-    queue, sender = task.queue, client.jobs("x")
-    run_old(1)
-    assert DueJobs(queue).run_due() == 2
-    messages = [task.named(f"new {9 - page}").message("a", page) for page in range(6)]
-    handles = queue.add_many(messages)
-    run_old(5)
-    assert Counter(handle.status().state for handle in handles) == {"done": 2, "ready": 4}
-    assert DueJobs(queue).run_due() == 0
-
-    plain, by_name = sender.task("plain").after(0.001), sender.task("fetch")
-    handles += sender.add_many([plain.named(f"plain {9 - n}").message() for n in range(3)])
-    handles += sender.add_many([by_name.message("b", page) for page in range(3)])
-    run_old(100)
-    assert {handle.status().state for handle in handles} == {"done"}
-    assert (queue.count().ready, queue.count().due) == (0, 0)

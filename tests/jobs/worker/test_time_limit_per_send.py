@@ -10,13 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 import sqlalchemy as sa
-from support.defaults import NEWEST
 
 from fencepost import Refused
 from fencepost.jobs import Backoff, outbox
 from fencepost.jobs.encoding.record import unpack
 from support import preloaded
-from support.releases import ALL_RELEASES, release_env
 
 APP = """
 import asyncio, threading, time
@@ -49,9 +47,9 @@ in_threads_and_children = pytest.mark.parametrize(
 
 @pytest.fixture
 def app(tmp_path, server_url, namespace):
-    def burst(queue, *flags, env=None):
+    def burst(queue, *flags):
         command = [sys.executable, "-m", "fencepost", "jobs", "work", f"app:{queue}", "--burst"]
-        preloaded.WORKER.run([*command, *flags], cwd=tmp_path, env=env, check=True, timeout=120)
+        preloaded.WORKER.run([*command, *flags], cwd=tmp_path, check=True, timeout=120)
 
     path = tmp_path / "app.py"
     path.write_text(APP.format(url=server_url, namespace=namespace))
@@ -93,15 +91,6 @@ def test_worker_ignores_a_limit_that_replaces_none_and_warns(app, client, flags,
 def test_limit_is_refused_unless_the_task_declares_one(app):
     with pytest.raises(Refused, match="'undeclared' has no time_limit"):
         app.undeclared.time_limit(60)
-
-
-def test_worker_of_1_0_applies_the_tasks_limit_and_preserves_the_jobs(app):
-    job = app.fetch.time_limit(0.03).send()
-    app.burst("queue", env=release_env(ALL_RELEASES["1.0.0"]))  # It rewrites the job's deadline.
-    assert ending(job.status()) == "0.02 s"
-    assert job.move(seconds=0)
-    app.queue.worker().run(burst=True)
-    assert ending(job.status()) == "0.03 s"
 
 
 @pytest.mark.anyio
@@ -154,7 +143,6 @@ def test_duplicate_changes_the_limit_only_if_it_is_debounced(client, debounce, l
     assert ending(job.status()) == limit
 
 
-@pytest.mark.parametrize("defaults", [NEWEST])
 def test_duplicate_of_a_retrying_job_changes_no_limit(client):
     queue = client.jobs("queue")
     task = queue.job(key=lambda: "key", time_limit=600, retries=1, backoff=Backoff(3600))(hang)

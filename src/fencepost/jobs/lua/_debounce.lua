@@ -11,7 +11,7 @@ local function has_ended(q, id, key)
 end
 
 -- Returns the original due time of a debounced job that may start, and postpones it otherwise. The end of the
--- predecessor makes it due again. The delay matters only if an older release ends the predecessor.
+-- predecessor makes it due again. The delay matters only if that step is missed.
 local function follow_predecessor(q, id, record, due_ms, now_ms)
   local _, priority, _, _, key = parse_header(record)
   local started, successor, until_ms = (redis.call('HGET', q.unique, '~' .. key) or ''):match('^(%S+) ?(%S*) ?(%d*)$')

@@ -42,7 +42,7 @@ local function absorb_duplicate(q, id, record, due_ms)
     return job.text:byte(job.body_at) == 0x92 and call .. EMPTY_MAP or call
   end
 
-  -- Compares the stored bytes. An older release stores no digest, and a sender that does not define the task
+  -- Compares the stored bytes. A stored job may have no digest, and a sender that does not define the task
   -- cannot tell the positions of keyword arguments.
   local function has_same_bytes(old, new)
     local count = math.min(new.text:byte(new.body_at) - 0x90, 3)

@@ -1,5 +1,5 @@
 local PRIORITY_STEP = 4398046511104 -- 2^42 ms. A ready job's score is its priority times this, plus its due time.
-local LEADING_ZERO = 48 -- The byte '0'. Before a stored number, it is a flag that older releases ignore.
+local LEADING_ZERO = 48 -- The byte '0'. Before a stored number, it is a flag that does not change the value.
 local STOPPING_TURN = '999999999999' -- The poll number in the claims of a worker that is shutting down.
 
 -- Returns the lease, priority, crash limit, uniqueness window, unique key and result TTL of a record. A
@@ -30,7 +30,7 @@ local function parse_counts(text)
 end
 
 -- Returns how many of a job's crashes another job in its process may have caused. reclaim() appends that
--- number to the reason, because older workers could not parse a further count.
+-- number to the reason, because the counts have exactly three numbers.
 local function shared_crashes(reason)
   return tonumber(reason:match('^lost by worker %S+ %((%d+) shared with other jobs%)$') or '0')
 end

@@ -1,9 +1,9 @@
--- A job that waits for a retry is replaced by a newer job of its key, if its worker has allowed that. The worker
--- does so with a leading zero in the job's counts, which any later outcome removes.
+-- A job that waits for a retry is replaced by a newer job of its key. A leading zero in its counts marks such a
+-- job, and any later outcome removes that mark.
 local function is_replaceable(q, id) return (redis.call('HGET', q.counts, id) or ''):find('^0%d') end
 
--- Turns a job that is in no sorted set into a notice without a key, which has already expired. A worker of any
--- release then logs it and stores its result as cancelled, without running it.
+-- Turns a job that is in no sorted set into a notice without a key, which has already expired. A worker
+-- then logs it and stores its result as cancelled, without running it.
 local function replace_job(q, id, record, newer_id, now_ms)
   local _, _, _, _, _, keep_ms = parse_header(record)
   local _, _, _, reason = parse_counts(redis.call('HGET', q.counts, id))

@@ -18,8 +18,8 @@ local function blocking_counter(q, group, entry, current)
   return earlier and sorts_before(earlier, entry) and concurrency or full
 end
 
--- Returns the id, due time and record of a group's entry, if the job is still there. An older release cancels,
--- moves and replaces jobs without removing them from their group.
+-- Returns the id, due time and record of a group's entry, if the job is still there. A stored group may list
+-- a job that has since been cancelled, moved or replaced.
 local function read_entry(q, group, entry)
   local priority, due_ms, id = parse_entry(entry)
   if tonumber(redis.call('ZSCORE', q.due, id) or '0') ~= PARKED + due_ms then return end
@@ -44,7 +44,7 @@ local function select_limited(q, counter, now_ms)
     redis.call('ZREM', q.open, counter) -- decrement() and unpark() open it again.
     return
   end
-  -- An older release may have left the group in this list although its first job is not due.
+  -- A stored group may be in this list although its first job is not due.
   local early = id and entry ~= listed and due_ms >= now_ms + 1
   local starts = id and not blocking and not early
   if starts and not fits_reply(q, id) then return end
@@ -101,7 +101,7 @@ local function select_jobs(q, slots, batch, now_ms)
 end
 
 -- Returns the due time of a job from the ready set that may start despite its limits. Debounced jobs belong in
--- that set. Others are there because of an older release or a new limit, and move to where they belong.
+-- that set. Others were stored there or have a new limit, and move to where they belong.
 local function admit(q, id, record, ready_ms, now_ms)
   local _, priority = parse_header(record)
   if is_unsorted(q, record) then

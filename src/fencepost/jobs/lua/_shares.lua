@@ -38,7 +38,7 @@ end
 local function take_share(q, id, record, due_ms, now_ms)
   local limits, share = limits_of(record), {'', '', ''}
   local lease_ms, _, _, _, key = parse_header(record)
-  release_share(q, id, now_ms) -- An older release may have ended the previous attempt.
+  release_share(q, id, now_ms) -- The previous attempt may have left its share behind.
   if limits:sub(1, 1) == 'd' then
     due_ms = follow_predecessor(q, id, record, due_ms, now_ms)
     if not due_ms then return end

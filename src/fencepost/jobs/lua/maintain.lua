@@ -78,7 +78,7 @@ local indexed = 0
 for _, key in ipairs({q.due, q.ready, q.claimed, q.dead}) do indexed = indexed + redis.call('ZCARD', key) end
 local stored = redis.call('HLEN', q.bodies)
 local parked = redis.call('ZCOUNT', q.due, digits(PARKED), '+inf')
--- An older release leaves the turn of a group behind.
+-- The turn of a group may have outlasted its jobs.
 if parked == 0 then redis.call('ZREMRANGEBYLEX', q.waiting, '[=', '(>') end
 -- The names of groups start with a digit.
 local ungrouped = parked - redis.call('ZLEXCOUNT', q.waiting, '[0', '(:')

@@ -21,7 +21,7 @@ for i = 3, #ARGV, 3 do
   local until_text = digits(now_ms + lease_ms)
   -- GT prevents a renewal from shortening the lease.
   if valid then redis.call('ZADD', claimed, 'XX', 'GT', until_text, id) end
-  -- The handler of a cancelled or timed-out job has no claim, but keeps its share.
+  -- The handler of a cancelled job has no claim, but keeps its share.
   if not claim then redis.call('ZADD', expiries, 'XX', until_text, 's' .. id) end
   codes[#codes + 1] = valid and 'R' or 'L'
 end

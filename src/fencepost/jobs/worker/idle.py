@@ -2,8 +2,8 @@
 
 A poll runs about 20 commands. The check records that the worker is alive, and reads the keys in which
 a poll would look for work. It runs as often as the polls that it replaces, and needs no signal from
-other processes. A lost wake-up token or a producer of an older release therefore delays nothing more
-than it would otherwise. The check never changes a job, so an estimate of the server time suffices.
+other processes. A lost wake-up token therefore delays nothing more than it would otherwise.
+The check never changes a job, so an estimate of the server time suffices.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 
 -- Set a holder's deadline. The hash has no TTL, so no volatile-* policy can evict it. The index
--- `ends` needs a TTL above the longest lease, one day. Otherwise earlier releases would give both
--- keys a TTL that suits only their own lease.
+-- `ends` has a TTL above the longest lease, one day.
 local function extend_share(shares, ends, attempt, now_ms, ttl_ms)
   local deadline = string.format('%.0f', now_ms + ttl_ms)
   redis.call('HSET', shares, '@' .. attempt, deadline)

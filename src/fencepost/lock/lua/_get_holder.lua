@@ -1,7 +1,7 @@
 -- needs: get_record
 
--- On a server that evicts nothing, a lock key is missing only if it was deleted on purpose. That is
--- how earlier releases force a release. A server that hides these fields may evict.
+-- On a server that evicts nothing, a lock key is missing only if it was deleted on purpose, which
+-- frees the lock. A server that hides these fields may evict.
 local function may_evict()
   local memory, stats = redis.pcall('INFO', 'memory'), redis.pcall('INFO', 'stats')
   if type(memory) ~= 'string' or type(stats) ~= 'string' then return true end

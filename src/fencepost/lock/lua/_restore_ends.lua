@@ -1,6 +1,6 @@
 
--- Rebuild an evicted index from the deadlines in the hash. A holder from an earlier release has no
--- deadline there, so it counts as expired.
+-- Rebuild an evicted index from the deadlines in the hash. A holder without a deadline there
+-- counts as expired.
 local function restore_ends(shares, ends)
   if redis.call('EXISTS', ends) == 1 then return end
   local fields = redis.call('HKEYS', shares)

@@ -1,4 +1,4 @@
-"""Create the outbox table of release 0.1.0."""
+"""Create the outbox table."""
 
 from typing import Any
 
@@ -14,8 +14,8 @@ down_revision = None
 def columns() -> list[Column[Any]]:
     """Return the columns of this revision."""
     return [
-        # On PostgreSQL, an identity column needs no grant on its sequence. The serial column of
-        # earlier releases is not migrated, because they refuse a table with a newer revision.
+        # On PostgreSQL, an identity column needs no grant on its sequence. An existing table
+        # of this revision may have a serial column instead, which does.
         Column(
             "number", BigInteger().with_variant(Integer, "sqlite"), Identity(), primary_key=True
         ),

@@ -22,5 +22,5 @@ def upgrade(migration: Migration) -> None:
             table_kwargs={"sqlite_autoincrement": True},
         ):
             pass
-    # The default lets processes of release 0.1.0 keep inserting rows during a deployment.
+    # Existing rows get the empty destination.
     migration.add_column(name, Column("destination", String(32), nullable=False, server_default=""))
