@@ -439,7 +439,6 @@ async def test_dead_letters_are_replayed_and_discarded_by_key_or_all(make_writer
         await writer.dead_letters(-1)
     with pytest.raises(Refused, match="key"):
         await writer.discard_dead_letters(0, None)
-    assert await writer.replay_dead_letters() == 0
     assert await writer.discard_dead_letters(0, "unknown") == 1
     assert await writer.read("1") is None
     # A tool needs neither the application's type nor its gate.
@@ -598,14 +597,17 @@ async def test_value_of_another_type_is_dead_lettered(make_writer: MakeWriter, k
 
 
 @both_apis
-async def test_undecodable_dead_letter_is_not_retried(make_writer: MakeWriter, kind: str) -> None:
-    """It would be written as None, which deletes the row."""
+async def test_undecodable_dead_letter_survives_a_replay(
+    make_writer: MakeWriter, kind: str
+) -> None:
+    """It must not be written as None, which deletes the row."""
     first = make_writer(cache={"shards": 1}, **LATER)
     await first.set("k", "text")
     typed = make_writer(cache={"shards": 1, "type": int}, **LATER)
     await flush(typed, "k")
-    with pytest.raises(Refused, match="another type"):
-        await typed.replay_dead_letters("k")
+    assert await typed.replay_dead_letters("k") == 1
+    await flush(typed, "k")
+    assert typed.source.rows == {"k": "old"}
     assert (await typed.backlog()).values == 0
     assert await first.replay_dead_letters("k") == 1
     assert await first.drain() == 0

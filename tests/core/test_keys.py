@@ -78,7 +78,7 @@ def test_user_named_like_a_header_field_is_a_user() -> None:
 def test_keys_of_a_shard_share_one_slot(namespace: str, name: str, item: str, number: int) -> None:
     shard = like_shard(namespace, name, number)
     built = [shard.epoch_record, shard.due, shard.since]
-    builders = shard.head, shard.old_head, shard.journal, shard.tokens, shard.log
+    builders = shard.head, shard.journal, shard.tokens, shard.log
     built += [shard.bucket(escape(item), 3), *(build(escape(item)) for build in builders)]
     assert {key[key.index("{") : key.index("}") + 1] for key in built} == {shard.tag}
     assert len(set(built)) == len(built)

@@ -101,6 +101,14 @@ async def close_with_a_pending_like(site, limit, silence):
     assert site.saved("posts") == 0
 
 
+async def close_with_a_pending_value(site, limit, silence):
+    writer = await site.writer(auto_flush=True, flush_delay=3600)
+    await silence()
+    await site.call(writer.set, "second", 2)
+    await site.close_client()
+    assert site.saved("values") == 0
+
+
 async def writer_drain(site, limit, silence):
     writer = await site.writer()
     await silence()
@@ -252,6 +260,7 @@ ROWS = [
     Row("sql", likes_commit_wait, 5),
     Row("sql", timeout_of_the_first_like_after_a_pause, 5, timeout=5),
     Row("sql", close_with_a_pending_like, CLOSE_TIME),
+    Row("sql", close_with_a_pending_value, CLOSE_TIME),
     Row("sql", writer_drain, 0.5),
     Row("sql", writer_flusher_without_a_gate, 0.5),
     Row("sql", relay_running, 0.5),

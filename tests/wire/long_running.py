@@ -77,7 +77,8 @@ def grows(results):
 
 def _election(app):
     timing = {"ttl": app.lease, "renew_deadline": app.lease * 0.8} if app.lease else {}
-    return app.client.election("feed", retry=0.3, **timing)
+    # Starting again after any error would hide a campaign that an outage has ended.
+    return app.client.election("feed", retry=0.3, on_error="raise", **timing)
 
 
 async def leader(app):

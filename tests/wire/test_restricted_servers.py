@@ -128,7 +128,7 @@ def test_job_and_like_commands(url, cli, tmp_path):
     cli(f"jobs retry mail {job}", exit_codes=(1,))  # A cancelled job cannot be retried.
     cli("jobs health mail", exit_codes=(1,))  # No worker is running.
     cli("jobs work app:queue --burst")
-    for command in ("status", "poison", "drain", "audit", "repair"):
+    for command in ("status", "dead-letters", "drain", "audit", "repair"):
         cli(f"likes {command} --app app:like_cache")
 
 

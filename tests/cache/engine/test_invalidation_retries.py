@@ -76,7 +76,7 @@ async def test_invalidation_is_applied_after_the_outage(
 async def test_control_old_value_survives_without_retries(
     connect: Make, durable: ServerProcess
 ) -> None:
-    api = connect()
+    api = connect(retry_invalidations=False)
     await api.set("k", "old")
     await stop(durable, api)
     with pytest.raises((Unavailable, OutcomeUnknown)):

@@ -165,7 +165,7 @@ async def test_save_is_not_called_if_the_intent_cannot_be_registered(
 ) -> None:
     source = Source(kind)
     with Proxy(server) as proxy:
-        api = CacheAdapter(kind, proxy.url, namespace)
+        api = CacheAdapter(kind, proxy.url, namespace, writes_on_down="raise")
         await api.command("PING")
         proxy.hold("request", "EVALSHA")
         with pytest.raises((OutcomeUnknown, Unavailable)):

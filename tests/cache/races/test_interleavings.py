@@ -81,7 +81,7 @@ def client(server_url: str) -> Iterator[Client]:
 
 @pytest.fixture
 def stage(client: Client, namespace: str) -> Stage:
-    return Stage(client, make_context(namespace, wait=0))
+    return Stage(client, make_context(namespace, wait=0, rounds=3))
 
 
 KEEPS_LEASE = mutate(SCRIPTS, "invalidate", "  redis.call('DEL', lease)\n", "")
@@ -90,7 +90,7 @@ UNCONDITIONAL = mutate(SCRIPTS, "publish", "writing or older or owner ~= token",
 
 def other(stage: Stage, **changes: Any) -> Stage:
     """Return a second stage with its own keys, for a negative control."""
-    ctx = make_context(stage.ctx.prefix[1:9], "other", wait=0, **changes)
+    ctx = make_context(stage.ctx.prefix[1:9], "other", wait=0, rounds=3, **changes)
     return Stage(stage.client, ctx)
 
 

@@ -28,7 +28,7 @@ async def main(url: str, namespace: str, coalesce: Any, callers: int) -> None:
         return loop.run_in_executor(None, sys.stdin.readline)
 
     long_limits = {"lease": 60, "load_timeout": 60, "wait": 60}  # Allow for a busy machine.
-    async with AsyncClient.from_url(url, namespace=namespace, budget=60.0) as client:
+    async with AsyncClient.from_url(url, namespace=namespace, timeout=60.0) as client:
         products = client.cache("products", coalesce=coalesce, **long_limits)
         await products.peek("nothing")  # Connects and checks the shard count.
         print("ready", flush=True)

@@ -150,7 +150,7 @@ class SqlSite:
         await self.call(likes.preload, [1])
         return likes
 
-    async def writer(self, *, gated=True, during_save=lambda connection: None):
+    async def writer(self, *, gated=True, during_save=lambda connection: None, **options):
         """Return a write-behind writer of integers, with one unsaved value."""
         table = sa.Table(f"{self.name}_values", sa.MetaData(), sa.Column("n", sa.Integer))
         table.create(self.direct)
@@ -164,7 +164,8 @@ class SqlSite:
                 connection.execute(table.insert(), {"n": entry.value})
 
         cache = self.client.cache("values", ttl=600, shards=1, on_down="raise")
-        writer = cache.behind(self.in_transaction(save_many), gate=gate, pause_when_idle=False)
+        options = {"auto_flush": False, "pause_when_idle": False, **options}
+        writer = cache.behind(self.in_transaction(save_many), gate=gate, **options)
         await self.call(writer.set, "first", 1)
         return writer
 

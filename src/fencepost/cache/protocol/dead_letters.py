@@ -19,7 +19,6 @@ from fencepost._core.port import Port
 from fencepost.cache.format import Unreadable, decode
 from fencepost.cache.protocol.behind import JournalShard, parse_version
 from fencepost.cache.scripts import Put
-from fencepost.errors import Refused
 
 T = TypeVar("T")
 _PAGE: Final = 100
@@ -67,21 +66,6 @@ async def discard(io: Port, shards: Sequence[JournalShard], keys: Sequence[str])
         io, shards, keys, lambda shard, key: commands.raw("HDEL", shard.keys.dead_letters, key)
     )
     return sum(deleted)
-
-
-async def require_decodable(io: Port, shards: Sequence[JournalShard], keys: Sequence[str]) -> None:
-    """Raise ``Refused`` if the cache's codec cannot decode the dead letter of one of these keys."""
-    records = await _run_each(
-        io, shards, keys, lambda shard, key: commands.read("HGET", shard.keys.dead_letters, key)
-    )
-    for key, record in zip(keys, records, strict=True):
-        try:
-            if record is not None:
-                decode(record.split(b"\n", 2)[2], key, shards[0].ctx.codec)
-        except Unreadable:
-            raise Refused(
-                f"the dead letter {key!r} has another type; retry it from a cache of that type"
-            ) from None
 
 
 async def _run_each(
