@@ -603,3 +603,12 @@ def test_the_scripts_on_redis() -> None:
         assert run_sync(protocol.replay(driver.io, driver.queue, ["1"])) == 1
         assert run_sync(protocol.cancel(driver.io, driver.queue, "1", False)).value == "cancelled"
         assert run_sync(protocol.count(driver.io, driver.queue)).ready == 0
+
+
+def test_retry_that_a_restarted_process_has_left_counts_as_a_failure(driver: QueueDriver) -> None:
+    driver.add(make_job("1", window="p", key="k"))
+    identity = WorkerIdentity(A)
+    [claim] = driver.take(identity)
+    driver.turn(identity, 0, ack_with(claim, "Y", 60_000, "hung"))
+    assert driver.status("1").counts.tries == 1
+    assert driver.verdicts(make_job("2", window="p", key="k")) == ["created"]

@@ -13,6 +13,7 @@ from fencepost import AsyncClient, Client
 from fencepost._core.port import run_sync
 from fencepost.errors import Refused, ServerError, Unavailable
 from fencepost.jobs import this_job
+from fencepost.jobs.cron import registry
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.cron.schedule import (
     MAX_CATCH_UP,
@@ -375,3 +376,21 @@ def test_schedule_declared_while_a_worker_runs_warns_once(
     declare("after")
     [warning] = [message for message in caplog.messages if "was declared" in message]
     assert "'during'" in warning
+
+
+def test_run_now_refuses_a_schedule_that_is_removed_between_its_reads(client, monkeypatch):
+    queue = client.jobs("q")
+    queue.cron("@yearly", name="report")(lambda: None)
+    queue.worker().run(burst=True)
+    context = queue.binding.context
+    assert run_sync(registry.run_now(client.port, context, "report"))[1]
+    read = registry.read
+
+    async def read_and_remove(*args):
+        schedules = await read(*args)
+        client.command("HDEL", context.keys.head, "schedule report")
+        return schedules
+
+    monkeypatch.setattr(registry, "read", read_and_remove)
+    with pytest.raises(Refused, match="no schedule 'report'"):
+        run_sync(registry.run_now(client.port, context, "report"))
