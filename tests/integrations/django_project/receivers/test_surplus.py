@@ -242,6 +242,52 @@ def test_receiver_may_turn_a_row_into_a_like(site, shape):
 
 
 @on_sqlite
+@pytest.mark.parametrize(
+    ("shape", "write"), [("votes", "save"), ("thumbs", "save"), ("votes", "bulk_create")]
+)
+def test_item_may_get_its_id_after_the_like_was_built(site, shape, write):
+    answers = Answers(site, shape)
+    answer = model("Answer")(ups=IMPORTED, downs=30, total=IMPORTED + 30, score=-7)
+    row = answers.rows.model(answer=answer, user=site.readers[0], **answers.up)
+    answer.save()
+    row.save() if write == "save" else answers.rows.bulk_create([row])
+    assert answers.totals()[-1] == (IMPORTED + 1, 30, IMPORTED + 31, -6)
+
+
+@on_sqlite
+@pytest.mark.parametrize(("shape", "cache"), SHAPES)
+def test_receiver_may_set_or_change_the_item(site, shape, cache):
+    answers = Answers(site, shape, cache)
+    moved = answers.add(site.readers[0])
+    new = answers.rows.model(user=site.readers[1], **answers.up)
+
+    def redirect(instance, **_):
+        instance.answer = answers.second
+
+    with receiving(pre_save, answers.rows.model, redirect):
+        for number, row in enumerate([moved, new], 1):
+            cache_of("qa").preload([answers.second])
+            row.save()
+            assert answers.totals()[1][0] == IMPORTED + number
+            assert answers.are_right()
+            status = cache_of("qa").status(answers.second, row.user)
+            assert status.mine if answers.has_kinds else status.liked
+
+
+@on_sqlite
+def test_control_item_that_a_receiver_sets_is_not_noted_by_save(site, monkeypatch):
+    answers = Answers(site, "votes")
+    monkeypatch.setattr(surplus, "is_noted", lambda schema, items: True)
+
+    def redirect(instance, **_):
+        instance.answer = answers.second
+
+    with receiving(pre_save, answers.rows.model, redirect):
+        answers.add(site.readers[0])
+    assert not answers.are_right()
+
+
+@on_sqlite
 @pytest.mark.parametrize("shape", ["votes", "thumbs"])
 def test_like_that_a_receiver_saves_again_counts_once(site, shape):
     def save_again(instance, created, **_):
