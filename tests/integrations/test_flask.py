@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -131,6 +132,19 @@ def test_namespace_variable_of_the_environment_is_not_ignored(monkeypatch, serve
     for namespace in ("fp", "staging"):
         with FlaskClient(application(server_url), namespace=namespace) as client:
             assert client.namespace == namespace
+
+
+@pytest.mark.parametrize("value", ["staging", "", None])
+def test_advice_follows_the_namespace_variable_in_every_process(monkeypatch, value):
+    monkeypatch.setenv("FENCEPOST_NAMESPACE", "staging")
+    with pytest.raises(Refused) as error:
+        FlaskClient()
+    advice = str(error.value).partition("Otherwise pass ")[2].partition(" in every process")[0]
+    monkeypatch.delenv("FENCEPOST_NAMESPACE")
+    if value is not None:
+        monkeypatch.setenv("FENCEPOST_NAMESPACE", value)
+    with eval(f"FlaskClient({advice})", {"FlaskClient": FlaskClient, "os": os}) as client:
+        assert client.namespace == (value or "fp")
 
 
 def test_unknown_option_is_named_before_the_client_has_an_application():

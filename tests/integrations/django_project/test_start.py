@@ -79,7 +79,7 @@ def test_wsgi_application_does_not_load(server_url, config, namespace, error):
 
 def advised_options(error):
     """Return the options that keep the stored data, and those that follow the variable."""
-    settings = re.findall(r'add ("namespace": \S+)', str(error))
+    settings = re.findall(r'add ("namespace": .+?) (?:to|there) ', str(error))
     return [eval(f"{{{each}}}", {"os": os}) for each in settings]
 
 
@@ -93,6 +93,17 @@ def test_ignored_namespace_is_refused_until_the_settings_choose(configure, monke
         configure(FENCEPOST=settings.FENCEPOST | {"OPTIONS": options}, **cache_with())
         refuse_ignored_settings()
         assert get_client().namespace == caches["default"]._native.namespace == namespace
+
+
+def test_advice_also_works_where_the_variable_is_empty_or_unset(configure, monkeypatch, server_url):
+    monkeypatch.setenv("FENCEPOST_NAMESPACE", "staging")
+    configure(FENCEPOST={"LOCATION": server_url})
+    with pytest.raises(ImproperlyConfigured) as error:
+        refuse_ignored_settings()
+    monkeypatch.setenv("FENCEPOST_NAMESPACE", "")
+    assert advised_options(error.value) == [{"namespace": "fp"}] * 2
+    monkeypatch.delenv("FENCEPOST_NAMESPACE")
+    assert advised_options(error.value) == [{"namespace": "fp"}] * 2
 
 
 def test_cache_with_its_own_location_needs_its_own_namespace(configure, monkeypatch, server_url):
