@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import importlib.util
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import psutil
 import pytest
 
+from fencepost import Client
 from fencepost.testing import plugin
 from support.require import require
 from support.servers.valkey import find_binary
@@ -174,3 +176,15 @@ def test_explore_fixture_prints_failing_schedule(run: Callable[..., pytest.RunRe
     result = run("-p", "no:asyncio", test_explored=EXPLORED)
     result.assert_outcomes(passed=2, failed=1)
     result.stdout.fnmatch_lines(["*Found: n is 1", "*schedule: a.get b.get a.set b.set"])
+
+
+@pytest.mark.usefixtures("auto_flush")
+@pytest.mark.parametrize("held", [True, False], ids=["fixture", "control"])
+def test_writer_of_a_fixture_client_starts_no_flusher(held, server_url, namespace):
+    saved = []
+    with plugin._new_client(Client, SimpleNamespace(url=server_url), namespace) as client:
+        assert client.services.auto_flush  # Like caches need only this.
+        if not held:
+            client.services.auto_flush_writes = True
+        client.cache("drafts", shards=1).behind(saved.extend, gate=None).set(1, "Hello")
+    assert bool(saved) != held
