@@ -3,6 +3,7 @@
 import contextlib
 import json
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import product
 
 import pytest
@@ -16,6 +17,7 @@ from django.db.models.signals import post_save, pre_delete, pre_save
 from django.utils import timezone
 
 from fencepost.integrations.django.likes import cache_of, get_likes, store_of
+from fencepost.integrations.django.orm.like_kinds import ModelKinds
 from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.integrations.django.receivers import surplus
 from integrations.django_project.forum.models import Member, Post
@@ -228,6 +230,43 @@ def test_count_below_its_rows_rises_to_them(site):
     assert answers.totals()[0][0] == 2
 
 
+@on_every_database
+@pytest.mark.parametrize("own", [0, -7])
+@pytest.mark.parametrize(
+    ("weights", "up", "down"), [(..., 1, -1), ({1: 10, -1: -2}, 10, -2)], ids=["kinds", "weights"]
+)
+def test_score_follows_counts_that_rise_to_their_rows(site, own, weights, up, down):
+    _, _, readers = site.start("votes", WEIGHTS=weights)
+    first, *_ = map(site.create, readers, (1, 1, -1))
+    reset = partial(model("Answer").objects.update, ups=0, downs=0, total=0, score=own)
+    reset()
+    first.delete()
+    assert site.columns() == (1, 1, 2, own + up + down)
+    site.create(readers[0], 1)
+    reset()
+    site.rows.all().delete()
+    assert site.columns() == (0, 0, 0, own)
+
+
+@on_sqlite
+def test_control_score_departs_from_counts_that_have_no_weight(site, monkeypatch):
+    _, _, (ann, *_) = site.start("votes")
+    monkeypatch.setattr(ModelKinds, "weight_of", lambda *_: 0)
+    row = site.create(ann, 1)
+    model("Answer").objects.update(ups=0, total=0, score=0)
+    row.delete()
+    assert site.columns() == (0, 0, 0, -1)
+
+
+@on_sqlite
+def test_score_that_equals_its_rows_is_not_doubled_when_new_counts_are_filled(site):
+    _, _, (ann, bob, _) = site.start("votes")
+    site.create(ann, 1)
+    model("Answer").objects.update(ups=0, total=0)
+    site.create(bob, 1)
+    assert site.columns() == (2, 0, 2, 2)
+
+
 @on_sqlite
 @pytest.mark.parametrize("shape", ["votes", "thumbs"])
 def test_receiver_may_turn_a_row_into_a_like(site, shape):
@@ -423,7 +462,7 @@ def test_dump_keeps_a_starting_score_that_equals_its_first_vote(
 ):
     _, _, (ann, bob, _) = site.start("votes", COUNT=..., COUNTS=..., OPTIONS=OPTIONS)
     if not remembers:
-        monkeypatch.setattr(surplus, "_stated_items", lambda schema: set())
+        monkeypatch.setattr(surplus, "_stated_scores", lambda schema: {})
     model("Answer").objects.update(score=1)
     rows = [site.create(ann, 1), site.create(bob, -1)]
     reload(tmp_path, [model("Answer").objects.get(), *rows])
@@ -432,8 +471,12 @@ def test_dump_keeps_a_starting_score_that_equals_its_first_vote(
 
 @on_sqlite
 @pytest.mark.parametrize("likes_first", [True, False])
-def test_fixture_without_totals_gets_them_from_its_rows(site, tmp_path, likes_first):
-    _, answer, readers = site.start("votes")
+@pytest.mark.parametrize("counts", [{1: "ups", -1: "downs"}, {1: "ups"}, {}], ids=len)
+@pytest.mark.parametrize(
+    "totals", [{}, {"ups": 1, "downs": 2}, {"total": 3}, {"score": -1}], ids=",".join
+)
+def test_fixture_gets_its_omitted_totals_from_its_rows(site, tmp_path, totals, counts, likes_first):
+    _, answer, readers = site.start("votes", COUNTS=counts)
     votes = [
         {
             "answer": answer.pk,
@@ -443,11 +486,29 @@ def test_fixture_without_totals_gets_them_from_its_rows(site, tmp_path, likes_fi
         }
         for reader, value in zip(readers, (1, -1, -1), strict=True)
     ]
-    rows = [{"model": "qa.answer", "pk": answer.pk, "fields": {}}]
+    rows = [{"model": "qa.answer", "pk": answer.pk, "fields": totals}]
     rows += [{"model": "qa.vote", "fields": fields} for fields in votes]
     (tmp_path / "rows.json").write_text(json.dumps(rows[::-1] if likes_first else rows))
     call_command("loaddata", tmp_path / "rows.json", verbosity=0)
-    site.expect(1, 2)
+    ups, downs, total, score = site.columns()
+    assert (total, score) == (3, -1)
+    assert ups == 1 or 1 not in counts
+    assert downs == 2 or -1 not in counts
+
+
+@on_sqlite
+@pytest.mark.parametrize("shape", ["votes", "thumbs"])
+def test_dump_that_is_loaded_over_later_votes_gets_the_score_of_its_counts(site, tmp_path, shape):
+    _, _, (ann, bob, cy) = site.start(shape)
+    row = site.create(ann, site.up)
+    dump = tmp_path / "dump.json"
+    dump.write_text(serializers.serialize("json", [model("Answer").objects.get(), row]))
+    setattr(row, site.config["KIND"], site.down)
+    row.save()
+    site.create(bob, site.up)
+    site.create(cy, site.up)
+    call_command("loaddata", dump, verbosity=0)
+    site.expect(3, 0)
 
 
 @on_sqlite

@@ -76,6 +76,18 @@ class ModelKinds:
         value = self.field.get_prep_value(value)
         return value.value if isinstance(value, Enum) else value
 
+    def weight_of(self, field: Any) -> int:
+        """Return what 1 in a count field adds to the score, or 0 if its kinds do not agree on that."""
+        if self.score is None:
+            return 0
+        kinds = [self.stored(kind) for kind, its_field in self.counts.items() if its_field is field]
+        if self.weights is None:
+            found = set(map(int, kinds))
+        else:
+            weights = {self.stored(kind): weight for kind, weight in self.weights.items()}
+            found = {int(weights.get(kind, 0)) for kind in kinds}
+        return found.pop() if len(found) == 1 else 0
+
     def _choices(self) -> list[Any]:
         values = [self.stored(value) for value, _ in self.field.flatchoices if value != ""]
         if not values and isinstance(self.field, models.BooleanField):
