@@ -10,10 +10,11 @@ from django.conf import settings
 from django.db import connections
 
 from fencepost.integrations.django.tasks.framework import LOGGER, exceptions, signals, task_backends
-from fencepost.jobs import Backoff
+from fencepost.jobs import Backoff, this_job
 from fencepost.jobs.details import details_key
 from fencepost.jobs.logs import log_thread
 from fencepost.jobs.worker.execution import HandlerThreads
+from fencepost.jobs.worker.time_limits import Interrupted
 from integrations.django_project.forum import tasks
 from integrations.django_project.forum.models import Member
 from support.until import until_sync
@@ -126,6 +127,26 @@ def test_time_limit_during_task_finished_keeps_the_outcome(open_queue, connect, 
     id = tasks.echo.enqueue(1).id
     queue.worker().run(burst=True)
     assert (tasks.calls, queue.handle(id).status().state) == ([1], "done")
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [(Interrupted, ["FAILED"]), pytest.param(ValueError, [], id="control-lost-claim")],
+)
+def test_task_that_a_child_process_interrupts_sends_task_finished(
+    open_queue, connect, monkeypatch, error, expected
+):
+    class Calls(list):
+        def append(self, _):
+            this_job().lose("its attempt timed out or was interrupted")  # A child does this first.
+            raise error
+
+    queue, finished = open_queue(retries=0, time_limit=3600), []
+    monkeypatch.setattr(tasks, "calls", Calls())
+    connect(signals.task_finished, lambda task_result, **_: finished.append(task_result.status))
+    tasks.echo.enqueue(1)
+    queue.worker().run(burst=True)
+    assert finished == expected
 
 
 def test_time_limit_during_the_commit_of_a_middleware_fails_the_attempt(open_queue, overrun):
