@@ -84,7 +84,7 @@ def test_rollback_loses_no_like_of_an_async_store(isolated):
     async def service():
         await likes.like(photo.pk, member.pk)
         async with asyncio.timeout(TIMEOUT):
-            while (await likes.backlog()).items:
+            while (await likes.backlog()).items:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
     with failing_request():
