@@ -4,7 +4,7 @@ import pytest
 
 from fencepost import Overloaded
 from fencepost._core.port import run_sync
-from fencepost.journal.flushing import rescue, standby
+from fencepost.journal.flushing import flusher, rescue, standby
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.engine import fallback
 from journal.flushing.test_readers import (  # noqa: F401 - a fixture
@@ -54,8 +54,9 @@ def abandon(process, store, client, user="ann"):
 @lacking
 @pytest.mark.parametrize("recorded", [True, False], ids=["recorded", "control"])
 def test_flusher_and_exit_of_a_smaller_reader_save_nothing(
-    process, store, client, engine, hooked, caplog, lack, named, recorded
+    process, store, client, engine, hooked, caplog, monkeypatch, lack, named, recorded
 ):
+    monkeypatch.setattr(flusher, "_DECLINED_INTERVAL", 0.01)
     site = abandon(process, store(), client)
     if not recorded:
         client.command("HDEL", site._engine.shards.of("1").keys.epoch_record, "w")
@@ -75,18 +76,22 @@ def test_flusher_and_exit_of_a_smaller_reader_save_nothing(
 
 @lacking
 def test_miss_of_a_smaller_reader_saves_nothing(
-    process, store, client, engine, monkeypatch, lack, named
+    process, store, client, engine, monkeypatch, caplog, lack, named
 ):
     monkeypatch.setattr("fencepost.likes.loading.loader._FLUSH_WAIT", 0)
     abandon(process, store(), client).invalidate(1)
     report = process(store(**lack), auto_flush=False)
     assert report.status(1, "ann") == LikeStatus(True, 1)
     assert report.preload([1]) == 0
-    for name in ("_MAX_PENDING", "_FLUSHER_WAIT", "_LOCK_WAIT"):
-        monkeypatch.setattr(fallback, name, 0)
+    monkeypatch.setattr(fallback, "_MAX_PENDING", 0)
+    for name in ("_FLUSHER_WAIT", "_LOCK_WAIT"):  # No writer is running, so no read may wait.
+        monkeypatch.setattr(fallback, name, NEVER)
+    assert report.status(1, "ann") == LikeStatus(False, 0)
+    assert f"lacks what their writer had: {named}" in caplog.text
     with pytest.raises(Overloaded, match=named):
-        report.status(1, "ann")
+        process(store(**lack), auto_flush=False, on_down="raise").status(1, "ann")
     assert rows_of(engine, 1) == set()
+    monkeypatch.setattr(fallback, "_FLUSHER_WAIT", 0)
     assert process(store(), auto_flush=False).status(1, "ann") == LikeStatus(True, 1)
     assert rows_of(engine, 1) == {"ann"}
 
@@ -101,6 +106,21 @@ def test_smaller_reader_that_leads_lets_an_equal_one_save(
     open_reader(process, store())
     until_sync(lambda: rows_of(engine, 1) == {"ann"})
     assert len(hooked) == 1
+
+
+def test_reader_that_has_declined_rests_until_it_writes(
+    process, store, client, engine, monkeypatch
+):
+    monkeypatch.setattr(flusher, "_DECLINED_INTERVAL", NEVER)
+    abandon(process, store(), client)
+    report = open_reader(process, store(on_flush=None))
+    until_sync(lambda: flusher_of(report)._rescue.has_declined)
+    passes = report.stats()["passes"]
+    other = open_reader(process, store(count=None))
+    until_sync(lambda: flusher_of(other)._rescue.has_declined)
+    assert report.stats()["passes"] <= passes + 1
+    report.like(1, "bob")
+    until_sync(lambda: rows_of(engine, 1) == {"ann", "bob"})
 
 
 def test_larger_reader_saves(process, store, client, engine, hooked):

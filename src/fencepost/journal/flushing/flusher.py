@@ -49,6 +49,7 @@ FlushTogether = Callable[[Mapping[int, Sequence[str]]], Awaitable[Mapping[int, A
 _BACKOFF: Final = Backoff(0.1, 5.0)
 _PROGRESS_INTERVAL: Final = 5.0
 _PASS_INTERVAL: Final = 0.25  # The longest time between passes while changes are pending.
+_DECLINED_INTERVAL = 30.0  # Changes that a reader may not save can stay for long, and polls cost.
 _READER_INTERVAL: Final = 0.5  # It is shorter than the silence after which a leader is replaced.
 MAX_LAG = 1.0
 """The seconds for which a change may be overdue before the other flushers join the leader."""
@@ -332,7 +333,7 @@ class Flusher:
             rescue.failed()
         self._plan.stats.passes += 1
         self._worked_at = self._io.now()
-        await self.wakeups.sleep(_READER_INTERVAL)
+        await self.wakeups.sleep(_DECLINED_INTERVAL if rescue.has_declined else _READER_INTERVAL)
 
     async def _save_abandoned(self, until: float, stopped: Callable[[], bool]) -> None:
         """Save the changes up to a server time, unless a writer's flusher starts meanwhile."""
