@@ -177,6 +177,16 @@ def test_negative_control_releases_diverge_if_a_conversion_keeps_the_epoch(site,
         site.take_turns([old, site.start("new")], 60, invalidate=False)
 
 
+def test_invalidation_reaches_the_last_release_before_any_conversion(site, old):
+    site.set(old, SMALL, "ann", True)
+    assert old.drain(60) == 0
+    site.sql(f"DELETE FROM activities_likes WHERE activity_id = {SMALL} AND user_id = 'ann'")
+    site.sql(f"UPDATE activities SET like_count = 1 WHERE id = {SMALL}")
+    assert old.status(SMALL, "ann")["count"] == 2
+    site.start("new").invalidate(SMALL)
+    assert old.status(SMALL, "ann") == {"liked": False, "count": 1}
+
+
 def test_deploy_under_concurrent_traffic_and_flushers(site, old):
     with site.traffic(old) as proceed:
         proceed(100)
