@@ -104,6 +104,9 @@ def test_import_that_waited_for_the_repairs_lock_survives(make_site, monkeypatch
     ("stored", "is_kept"),
     [
         ((0, 0, 0), False),
+        ((1, 0, 1), False),
+        ((1, -1, 2), False),
+        ((1, 0, 500), True),
         ((500, 0, 500), True),
         ((0, 40, -40), True),
         ((1, 2, -7), True),
