@@ -14,6 +14,7 @@ from django.core.management import call_command
 from django.db import connection, connections, transaction
 from django.db.models import F, Subquery
 from django.db.models.signals import post_save, pre_delete, pre_save
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from fencepost.integrations.django.likes import cache_of, get_likes, store_of
@@ -418,6 +419,16 @@ def test_edit_takes_the_write_lock_of_sqlite_before_it_reads(site):
     with connection.execute_wrapper(record):
         answers.add(site.readers[0])
     assert statements == ["UPDATE", "SELECT", "INSERT", "UPDATE"]
+
+
+@on_sqlite
+@pytest.mark.parametrize("shape", ["votes", "thumbs"])
+def test_nested_edit_locks_its_item_once(site, shape):
+    answers = Answers(site, shape)
+    answers.add(site.readers[0])
+    with CaptureQueriesContext(connection) as queries:
+        answers.voters.remove(site.readers[0])
+    assert sum(query["sql"].endswith('"id" IS NULL') for query in queries) == 1
 
 
 def reload(tmp_path, *groups):
