@@ -12,9 +12,9 @@ from support.releases import PREVIOUS_RELEASE, ROOT, release_tree
 
 UPGRADE_STEPS = {
     "You pass `defaults=`": (r', defaults="1\.0"|defaults="1\.0"(, )?', ""),
-    'Your Django settings have `"DEFAULTS"`': (r'(, )?"DEFAULTS": "1\.0",?', ""),
+    'Your Django settings have `"DEFAULTS"`': (r', "DEFAULTS": "1\.0"|"DEFAULTS": "1\.0",?', ""),
     "Your pytest configuration has `fencepost_defaults`": (r"(?m)^fencepost_defaults = .*\n", ""),
-    "You call `behind()` without `gate=`": (r"\.behind\((\w+)\)", r".behind(\1, gate=None)"),
+    "You call `behind()` without `gate=`": (r"(\.behind\(\w+)\b(?!.*gate=)", r"\1, gate=None"),
 }
 """Maps the start of a row in the changelog to the edit that the row asks for."""
 REMOVED_PAGES = {"docs/defaults.md"}
@@ -56,8 +56,7 @@ def test_negative_control_readme_fails_without_the_steps(tmp_path):
     assert re.search(r"(Error|Refused): .*defaults", result.stdout), result.stdout
 
 
-@pytest.mark.robustness
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(900)
 def test_whole_manual_runs_after_the_upgrade_steps(tmp_path):
     result = run_manual(tmp_path, UPGRADE_STEPS.values(), "docs")
     assert result.returncode == 0, result.stdout
