@@ -8,6 +8,10 @@ def because(reason, case, observations):
     return [Intended(case, name, reason, new) for name, new in observations.items()]
 
 
-SINCE_1_5_0 = []
+SINCE_1_5_0 = because(
+    "A write-behind writer runs a flusher, which polls while its script's drain() is saving.",
+    "slow_save_in_a_script flask",
+    {"traffic: Redis commands": 1_000},
+)
 
 INTENDED = {"f9d63e1": SINCE_1_5_0}
