@@ -1,6 +1,5 @@
 """A row that the declared type does not allow is converted from its attributes, or refused."""
 
-import contextlib
 import sqlite3
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -18,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlmodel import Field, Relationship, SQLModel
 
 from fencepost import AsyncClient, Refused
-from fencepost._core.serialization import declared_rows, partial_rows, row_conversion
+from fencepost._core.serialization import declared_rows, partial_rows
 from fencepost.cache import Codec
 from fencepost.cache.protocol import write
 
@@ -102,7 +101,6 @@ ANN = Public(id=1, name="Ann")
 def forget_warnings(monkeypatch):
     monkeypatch.setattr(partial_rows, "_reported_missing", set())
     write._warn_of_refusal.cache_clear()
-    declared_rows._warn_of_defaults.cache_clear()
 
 
 def populate(connection):
@@ -129,26 +127,16 @@ def row(request, session):
     return row
 
 
-def reader(cache, annotation):
-    """Return a cached function with this annotation, whose every call must be a hit."""
-
-    def read(id):
-        raise LookupError("a miss")
-
-    read.__annotations__["return"] = annotation
-    return cache.cached("user:{id}")(read)
-
-
 def stored(client):
     keys = client.command("KEYS", f"*{client.namespace}*:v")
     return b"".join(client.command("GET", key) for key in keys)
 
 
 def written(annotation, value, typed=False, **settings):
-    """Return what a reader gets for a written value, and whether the secret was stored."""
+    """Return what a reader gets under type= or from a function, and whether the secret was stored."""
     base = Codec(annotation if typed else None, **settings)
-    codec = base if typed else base.for_function("f", annotation, b"", writes=True)
-    letter, data, _ = codec.prepare(value if typed else codec.conform(value))
+    codec = base if typed else base.for_function("f", annotation)
+    letter, data, _ = codec.prepare(value)
     return codec.decode(letter, data), SECRET.encode() in data
 
 
@@ -162,41 +150,69 @@ WRITES = {
 }
 
 
-@pytest.mark.parametrize("typed", [False, True])
 @pytest.mark.parametrize("method", WRITES)
-def test_each_write_stores_only_the_declared_fields(client, row, method, typed):
-    cache = client.cache("users", intent=600, **({"type": list[Public]} if typed else {}))
-    read = reader(cache, list[Public])
-    WRITES[method](cache, read.key(1), [row])
-    assert read(1) == [ANN]
+def test_each_write_stores_only_the_declared_fields(client, row, method):
+    cache = client.cache("users", intent=600, type=list[Public])
+    WRITES[method](cache, "all", [row])
+    assert cache.get("all", list) == [ANN]
     assert b"Ann" in stored(client)
     assert SECRET.encode() not in stored(client)
 
 
-def test_control_without_the_rule_the_whole_row_is_stored(client, session, monkeypatch):
-    monkeypatch.setattr(row_conversion._Walk, "convert", lambda _, value, allowed: value)
-    cache = client.cache("users")
-    read = reader(cache, Public)
-    cache.set(read.key(1), session.get(PlainUser, 1))
-    assert read(1).password_hash == SECRET
-    assert SECRET.encode() in stored(client)
+@pytest.mark.parametrize("converts", [True, False], ids=["converted", "control"])
+def test_own_row_of_a_function_becomes_the_declared_class(client, session, monkeypatch, converts):
+    if not converts:
+        monkeypatch.setattr(declared_rows.DeclaredRows, "must_convert", lambda *_: False)
+
+    @client.cache("users").cached(complete_key=True)
+    def user() -> Public:
+        return session.get(PlainUser, 1)
+
+    assert type(user()) is type(user()) is (Public if converts else PlainUser)
+    assert (SECRET.encode() in stored(client)) != converts
 
 
-@pytest.mark.parametrize("typed", [False, True])
-def test_write_behind_converts_for_readers_and_saves_what_the_cache_declares(
-    client, session, typed
-):
-    cache = client.cache("users", shards=1, **({"type": Public} if typed else {}))
-    read = reader(cache, Public)
+@pytest.mark.parametrize("method", ["set", "get"])
+@pytest.mark.parametrize("declared", [None, object, dict])
+def test_table_row_that_nothing_declares_is_refused(client, row, method, declared):
+    with pytest.raises(Refused, match=f"pass type={type(row).__name__} to the cache"):
+        WRITES[method](client.cache("users", type=declared), "1", row)
+    assert stored(client) == b""
+    cache = client.cache("users", type=type(row))
+    WRITES[method](cache, "1", row)
+    assert cache.get("1", list).name == "Ann"
+
+
+def test_write_behind_saves_what_the_cache_declares(client, session):
     saved = []
-    writer = cache.behind(lambda batch: saved.extend(entry.value for entry in batch), gate=None)
-    row = session.get(User, 1)
-    session.commit()
-    writer.set(read.key(1), row)
-    assert read(1) == ANN
+    writer = client.cache("users", shards=1, type=Public).behind(
+        lambda batch: saved.extend(entry.value for entry in batch), gate=None
+    )
+    writer.set("1", session.get(User, 1))
     assert SECRET.encode() not in stored(client)
     writer.drain()
-    assert saved == [ANN if typed else row.model_dump()]
+    assert saved == [ANN]
+
+
+def test_written_value_stands_in_only_if_the_annotation_names_its_classes(session):
+    def fits(annotation, value, declared=None):
+        return Codec(declared).for_function("f", annotation, writes=True).may_stand_in(value)
+
+    row, child = session.get(User, 1), WithTeam(id=1, name="Ann")
+    assert fits(Public, ANN)
+    assert fits(list[Public], [ANN])
+    assert fits(User | None, row)
+    assert fits(Public, ANN.model_dump())
+    assert fits(Public | Problem, ANN)
+    assert fits(object, {"price": Decimal(1)})
+    assert fits(object, ANN, declared=Public)
+    for annotation in (Public, UserBase, object, dict, Public | Problem):
+        assert not fits(annotation, row)
+        assert not fits(annotation, child)
+    assert not fits(Public, row, declared=Public)
+    assert not fits(Page[Public], Page([child]))
+    assert not fits(Public, {"id": 1})
+    assert not fits(Public | Problem, ANN.model_dump())
 
 
 class AsStruct(msgspec.Struct, rename="upper", frozen=True):
@@ -272,15 +288,11 @@ def test_row_is_converted_beside_a_part_that_needs_the_exact_format(row):
 def test_row_takes_the_declared_type_of_its_place(row):
     assert written(Listing[Public], Listing(items=[row])) == (Listing[Public](items=[ANN]), False)
     assert written(Page[Public], {"items": [row]}) == (Page([ANN]), False)
-    (public, whole), _ = written(tuple[Public, type(row)], (row, row))
-    assert (public, type(whole), whole.password_hash) == (ANN, type(row), SECRET)
 
 
-def test_union_takes_the_one_class_that_fits(row):
+def test_union_takes_the_first_class_that_fits(row):
     assert written(Problem | Record, row) == (Record(1, "Ann"), False)
     assert written(Problem | Record, Problem("none")) == (Problem("none"), False)
-    with pytest.raises(Refused, match="fits more than one"):
-        written(Public | Record, row)
 
 
 @pytest.mark.parametrize("typed", [False, True])
@@ -315,18 +327,6 @@ def test_allowed_row_stays_whole(session, annotation):
     assert type(written(annotation, session.get(PlainUser, 1))[0]) is PlainUser
 
 
-def test_own_result_of_a_function_stays_whole(client, session):
-    @client.cache("users").cached(complete_key=True)
-    def user() -> Public:
-        return session.get(PlainUser, 1)
-
-    assert type(user()) is type(user()) is PlainUser
-
-
-def test_pickle_for_a_function_is_converted_too(row):
-    assert written(list[Public], [row], format="pickle", secret="s" * 16) == ([ANN], False)
-
-
 def test_rows_of_queries_are_converted_only_to_a_class(session):
     query = sa.select(PlainUser.__table__)
     cursor = session.connection().connection.cursor()
@@ -354,17 +354,6 @@ class Masked(Model, table=True):
         return name[0]
 
 
-@pytest.mark.parametrize("typed", [False, True])
-@pytest.mark.parametrize("end", ["flush", "commit"])
-def test_row_keeps_its_own_serializer(session, end, typed):
-    session.add(row := Masked(id=1, name="Ann", team=session.get(Team, 1)))
-    for cls in (Public, WithTeam):
-        getattr(session, end)()
-        assert written(cls, row, typed)[0] == cls(id=1, name="A")
-    with pytest.raises(Refused, match="serializer hides or changes a declared column"):
-        written(Public | Problem, row)
-
-
 class Card(Model, table=True):
     id: int = Field(primary_key=True)
     name: str
@@ -378,11 +367,18 @@ class Card(Model, table=True):
         return columns | {"number": columns["number"][-4:]}
 
 
-def test_serializer_may_read_a_column_that_the_class_lacks(session):
-    session.add(row := Card(id=1, name="Ann", number=SECRET, team=session.get(Team, 1)))
-    session.commit()
-    expected = WithTeam(id=1, name="Ann", team=TeamBase(title="Red"))
-    assert written(WithTeam, row) == (expected, False)
+@pytest.mark.parametrize("typed", [False, True])
+@pytest.mark.parametrize("model", [Masked, Card])
+def test_row_that_masks_a_declared_field_is_refused(model, typed, monkeypatch):
+    with pytest.raises(Refused, match="has a serializer that masks"):
+        written(Public, model(id=1, name="Ann"), typed)
+    monkeypatch.setattr(declared_rows, "_masked_fields", lambda _: set())
+    assert written(Public, model(id=1, name="Ann"), typed)[0] == ANN
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_declared_relationship_is_loaded(row, typed):
+    assert written(WithTeam, row, typed)[0].team == TeamBase(title="Red")
 
 
 class Picky(Public):
@@ -397,55 +393,22 @@ class Unrelated:
     tags: list[str] = field(default_factory=list)
 
 
-@pytest.mark.parametrize(
-    "annotation", [Problem, Unrelated, Picky, list[Public], str, dict, PlainTeam]
-)
+@pytest.mark.parametrize("annotation", [Problem, Unrelated, Picky, list[Public]])
 def test_row_that_does_not_fit_is_refused_without_its_columns(session, annotation):
     with pytest.raises(Refused, match="a PlainUser row cannot be converted") as caught:
         written(annotation, session.get(PlainUser, 1))
     assert SECRET not in str(caught.value)
-    assert caught.value.__suppress_context__
+    assert caught.value.__context__ is None
 
 
 @pytest.mark.parametrize("typed", [False, True])
-@pytest.mark.parametrize("annotation", [Public, Lenient, dict])
+@pytest.mark.parametrize("annotation", [Public, Lenient])
 def test_expired_row_without_a_session_is_refused(session, annotation, typed):
     row = session.get(User, 1)
     session.commit()
     session.close()
-    with pytest.raises(Refused, match=r"a User row cannot be converted.*session\.refresh"):
+    with pytest.raises(Refused, match=r"a User row cannot be converted.*before its session ends"):
         written(annotation, row, typed)
-
-
-def test_loaded_sqlmodel_row_sends_no_query_and_names_an_omitted_relationship(session, caplog):
-    row = session.get(User, 1)
-    for _ in range(2):
-        assert Codec(WithTeam).as_read(row) == WithTeam(id=1, name="Ann")
-    assert "team" not in vars(row)
-    assert caplog.text.count("a User row is converted without its relationships (team)") == 1
-
-
-@pytest.mark.parametrize("typed", [False, True])
-def test_advice_for_an_omitted_relationship_gives_the_current_one(client, session, caplog, typed):
-    cache = client.cache("users", intent=600, **({"type": WithTeam} if typed else {}))
-
-    @cache.cached("user:{id}", complete_key=True)
-    def profile(id: int) -> WithTeam:
-        row = session.get(User, id)
-        return WithTeam(id=row.id, name=row.name, team=TeamBase(title=row.team.title))
-
-    session.add(Team(id=2, title="Blue", token=SECRET))
-    session.commit()
-    row = session.get(User, 1, options=[orm.joinedload(User.team)])
-    cache.set(profile.key(1), row)
-    assert profile(1).team is None
-    assert "without its relationships (team)" in caplog.text
-    assert "call invalidate() instead of caching it" in caplog.text
-
-    row.team_id = 2
-    session.commit()
-    profile.invalidate(1)
-    assert profile(1).team.title == "Blue"
 
 
 @pytest.mark.parametrize("model", [PlainUser, User])
@@ -460,17 +423,6 @@ def test_changed_foreign_key_needs_a_refresh_of_its_relationship(session, model)
     assert written(Player, row)[0].team.title == "Red"
     session.refresh(row, ["team"])
     assert written(Player, row)[0].team.title == "Blue"
-
-
-def test_loaded_relationship_leaves_a_column_in_its_declared_type(session):
-    @dataclass
-    class Visit:
-        seen_at: str
-        team: TeamBase | None = None
-
-    row = session.get(User, 1, options=[orm.joinedload(User.team)])
-    row.seen_at = datetime(2026, 1, 2)
-    assert written(Visit, row)[0].seen_at == "2026-01-02T00:00:00"
 
 
 @pytest.mark.parametrize("typed", [False, True])
@@ -501,11 +453,11 @@ class Circle(pydantic.BaseModel):
     friends: list["Circle"] = []
 
 
-def test_tree_is_converted_and_a_cycle_is_refused_at_once():
+def test_tree_is_converted_and_a_cycle_is_refused():
     row = Friend(id=1, friends=[Friend(id=2), Friend(id=3)])
     assert written(Circle, row)[0] == Circle(id=1, friends=[Circle(id=2), Circle(id=3)])
     row.friends[0].friends.append(row)
-    with pytest.raises(Refused, match="its relationships form a cycle"):
+    with pytest.raises(Refused, match="cannot be converted"):
         written(Circle, row)
 
 
@@ -516,7 +468,6 @@ class Ids:
 
 def test_association_proxy_does_not_bring_its_row():
     row = Friend(id=1, secret=SECRET, friends=[Friend(id=2)])
-    assert written(Ids, row) == written(Ids, row, format="pickle", secret="s" * 16)
     assert written(Ids, row) == (Ids([2]), False)
 
 
@@ -531,49 +482,21 @@ async def test_async_session_is_left_alone_and_the_advice_works(
         AsyncClient.from_url(server_url, namespace=namespace, timeout=60) as client,
         AsyncSession(engine) as session,
     ):
-        cache = client.cache("users", intent=600)
-
-        @cache.cached("user:{id}")
-        async def read(id: int) -> Lenient:
-            raise LookupError("a miss")
-
+        cache = client.cache("users", intent=600, type=Lenient)
         row = await session.get(model, 1)
-        await cache.set(read.key(1), row)
+        await cache.set("1", row)
         checkouts = []
         sa.event.listen(engine.sync_engine, "checkout", lambda *_: checkouts.append(1))
-        result = await cache.write_through(read.key(1), row, lambda _: session.commit())
-        assert (result.reason, await cache.peek(read.key(1))) == ("refused", None)
+        result = await cache.write_through("1", row, lambda _: session.commit())
+        assert (result.reason, await cache.peek("1")) == ("refused", None)
         assert "session.refresh(row, ['id', 'name'])" in caplog.text
         with pytest.raises(Refused, match=r"session\.refresh\(row, \['id', 'name'\]\)"):
-            await cache.set(read.key(1), row)
+            await cache.set("1", row)
         assert (session.in_transaction(), checkouts) == (False, [])
         await session.refresh(row, ["id", "name"])
-        await cache.set(read.key(1), row)
-        assert await read(1) == Lenient(id=1, name="Ann")
+        await cache.set("1", row)
+        assert await cache.get("1", list) == Lenient(id=1, name="Ann")
     await engine.dispose()
-
-
-@pytest.mark.parametrize("guarded", [True, False], ids=["guarded", "control"])
-async def test_refusal_begins_no_transaction_in_an_async_session(sqlite_url, monkeypatch, guarded):
-    if not guarded:
-        monkeypatch.setattr(row_conversion.LoadGuard, "watch", lambda *_: None)
-    engine = create_async_engine(sa.make_url(sqlite_url).set(drivername="sqlite+aiosqlite"))
-    async with AsyncSession(engine) as session:
-        await session.run_sync(lambda sync: populate(sync.connection()))
-        row = await session.get(PlainUser, 1)
-        await session.commit()
-        # Outside run_sync(), the control's query would leave coroutines that nothing awaits.
-        with pytest.raises(Refused) if guarded else contextlib.nullcontext():
-            await session.run_sync(lambda _: written(Public, row))
-        assert session.in_transaction() != guarded
-    await engine.dispose()
-
-
-def test_control_attributes_alone_bypass_a_serializer(session, monkeypatch):
-    monkeypatch.setattr(declared_rows.DeclaredRows, "_dumps_its_attributes", lambda *_: True)
-    session.add(row := Masked(id=1, name="Ann", team_id=1))
-    session.commit()
-    assert written(Public, row)[0] == ANN
 
 
 def test_conversion_leaves_the_session_as_it_was(session):
@@ -629,50 +552,9 @@ def test_failed_query_is_raised_only_while_the_save_is_uncommitted(client, sessi
 def test_value_without_rows_is_not_searched(monkeypatch):
     monkeypatch.setattr(declared_rows, "parts_of", None)
     prices = [{"id": 1, "name": "Ann", "price": Decimal(1)}]
+    assert written(list[Public], prices, typed=True)[0] == [ANN]
     for typed in (False, True):
-        assert written(list[Public], prices, typed)[0] == [ANN]
         assert written(tuple[Record, Any], (Record(1, ""), Decimal(1)), typed)[0][1] == Decimal(1)
-
-
-class Account(pydantic.BaseModel):
-    id: int
-    name: str
-    password_hash: str = pydantic.Field(exclude=True)
-
-
-@dataclass
-class Answer:
-    user: Public | Problem
-
-
-def test_union_gets_only_the_dump_of_a_class_that_it_does_not_name(session):
-    account = Account(id=1, name="Ann", password_hash=SECRET)
-    assert written(Public | Problem, account) == (ANN.model_dump(), False)
-    assert written(Answer, Answer(account)) == ({"user": ANN.model_dump()}, False)
-    assert written(Answer, Answer(ANN)) == (Answer(ANN), False)
-    row = session.get(User, 1, options=[orm.joinedload(User.team)])
-    assert written(UserBase | Problem, row)[0] == row.model_dump()
-    assert written(dict | Problem, row)[0] == row.model_dump()
-
-
-def test_control_without_its_dump_an_undeclared_class_is_stored_whole(monkeypatch):
-    monkeypatch.setattr(Codec, "_dump_if_undeclared", lambda _, value: value)
-    assert written(Public | Problem, Account(id=1, name="Ann", password_hash=SECRET))[1]
-
-
-@pytest.mark.parametrize("lazy", ["select", "selectin"])
-@pytest.mark.parametrize("typed", [False, True])
-def test_collection_is_not_loaded_with_its_uncommitted_rows(session, typed, lazy, monkeypatch):
-    monkeypatch.setattr(sa.inspect(Friend).relationships["friends"], "lazy", lazy)
-    Friend.__table__.create(session.connection())
-    session.add(row := Friend(id=1))
-    session.commit()
-    session.add(Friend(id=2, owner_id=1))
-    with pytest.raises(Refused, match=r"collection friends is not loaded.*refresh.*'friends'"):
-        written(Circle, row, typed)
-    session.rollback()
-    session.refresh(row, ["id", "friends"])
-    assert written(Circle, row, typed) == (Circle(id=1), False)
 
 
 @pytest.mark.parametrize(
@@ -683,19 +565,8 @@ def test_alias_does_not_bypass_a_serializer(session, alias):
         label: str = pydantic.Field(validation_alias=alias)
         team: TeamBase | None = None
 
-    session.add(row := Masked(id=1, name="Ann", team=session.get(Team, 1)))
-    for end in (session.flush, session.commit):
-        end()
-        assert written(Renamed, row)[0].label == "A"
-
-
-def test_loaded_relationship_does_not_bring_the_fields_of_another_part(session):
-    class Private(Public):
-        password_hash: str
-
-    row = session.get(User, 1, options=[orm.joinedload(User.team)])
-    value = row, Private(id=1, name="Ann", password_hash=SECRET)
-    assert written(tuple[WithTeam, Public], value) == ((WithTeam(id=1, name="Ann"), ANN), False)
+    with pytest.raises(Refused, match="masks name"):
+        written(Renamed, Masked(id=1, name="Ann"))
 
 
 def test_loaded_relationship_runs_no_validator_twice(session):
@@ -716,39 +587,6 @@ def test_subclass_in_a_tuple_with_a_union_keeps_its_class():
 
     value = [Special(1, "Ann")], 1
     assert written(tuple[list[Record | Problem], int], value)[0] == value
-
-
-def test_related_row_does_not_become_a_dict_of_all_its_columns(session):
-    @dataclass
-    class Member:
-        team: Problem | dict
-
-    row = session.get(User, 1)
-    with pytest.raises(Refused, match="cannot be converted to Member"):
-        written(Member | Problem, row)
-
-
-def test_alias_does_not_load_a_collection(session):
-    class Thread(pydantic.BaseModel):
-        replies: list[Circle] = pydantic.Field(validation_alias="friends")
-
-    Friend.__table__.create(session.connection())
-    session.add(row := Friend(id=1))
-    session.commit()
-    with pytest.raises(Refused, match=r"collection friends is not loaded.*refresh.*'friends'"):
-        written(Thread, row)
-
-
-def test_related_row_under_an_alias_does_not_load_a_collection(session):
-    class Thread(pydantic.BaseModel):
-        replies: list[Circle] = pydantic.Field(validation_alias="friends")
-
-    Friend.__table__.create(session.connection())
-    session.add(row := Friend(id=1, friends=[Friend(id=2)]))
-    session.commit()
-    assert row.friends
-    with pytest.raises(Refused, match="collection friends is not loaded"):
-        written(Thread, row)
 
 
 def test_refusal_quotes_no_key_of_a_column():

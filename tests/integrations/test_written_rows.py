@@ -430,9 +430,9 @@ def test_sqlmodel_row_without_state_is_cached(client):
     class Team(Model, table=True):
         id: int = Field(primary_key=True)
 
-    cache = client.cache("teams", intent=600)
+    cache = client.cache("teams", intent=600, type=Numbered)
     assert cache.write_through(1, Team.model_construct(id=1), lambda _: None).published
-    assert cache.get(2, lambda: Team.model_construct(id=2)) == {"id": 2}
+    assert cache.get(2, lambda: Team.model_construct(id=2)) == Numbered(id=2)
 
 
 class Numbered(SQLModel):
@@ -443,8 +443,7 @@ class Named(Numbered):
     name: str | None = None
 
 
-@pytest.mark.parametrize("kind", [None, dict])
-def test_sqlmodel_row_is_not_cached_as_an_empty_dict(client, sqlite_url, kind):
+def test_expired_sqlmodel_row_is_not_cached_without_its_columns(client, sqlite_url):
     class Model(SQLModel, registry=registry()):
         pass
 
@@ -454,14 +453,11 @@ def test_sqlmodel_row_is_not_cached_as_an_empty_dict(client, sqlite_url, kind):
 
     engine = create_engine(sqlite_url)
     Model.metadata.create_all(engine)
-    cache = client.cache("heroes", intent=600, **({"type": kind} if kind else {}))
+    cache = client.cache("heroes", intent=600, type=Named)
     with Session(engine) as session:
         session.add(hero := Hero(id=1, name="Ann"))
-        assert not cache.write_through(1, hero, lambda _: session.commit()).published
-        assert cache.write_through(1, hero, session.refresh).published
-        session.expire(hero, ["name"])
-        for model, published in ((Numbered, True), (Named, False)):
-            converted = client.cache(model.__name__, type=model, intent=600)
-            assert converted.write_through(1, hero, lambda _: None).published == published
-    assert cache.peek(1).value == {"id": 1, "name": "Ann"}
+        assert cache.write_through(1, hero, lambda _: session.commit()).published
+        assert cache.peek(1).value == Named(id=1, name="Ann")
+        session.commit()
+    assert not cache.write_through(1, hero, lambda _: None).published
     engine.dispose()

@@ -259,7 +259,7 @@ def test_refusal_names_the_column_of_a_related_row(make_codec):
 
 
 def test_refusal_of_an_undeclared_row_blames_no_column():
-    with pytest.raises(Refused, match="Language is not"):
+    with pytest.raises(Refused, match="columns of a Language row"):
         Codec(object).encode(Language(code=Size.SMALL))
 
 

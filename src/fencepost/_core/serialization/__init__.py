@@ -5,6 +5,5 @@ the types that msgpack would change, with the help of ``instances``, ``orm_rows`
 ``hints`` resolves annotations, and ``call_keys`` builds a key from a call's arguments.
 ``partial_rows`` finds what an ORM row lacks. ``dates`` has the classes that a frozen clock replaces.
 ``addresses`` represents URLs and IP addresses in a key. ``declared_rows`` keeps a row's undeclared
-columns out of a cache. Its ``row_conversion`` finds the type of each part with ``allowed_types``, and
-limits the row's queries with ``row_loads``.
+columns out of a cache.
 """
