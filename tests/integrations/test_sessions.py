@@ -11,9 +11,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 from sqlalchemy.pool import AsyncAdaptedQueuePool
 
 from fencepost import AsyncClient, Refused
+from fencepost._transactions.statements import may_write
 from fencepost.cache.views.sessions import observers, state
 from fencepost.cache.views.sessions import sqlalchemy as tracking
-from fencepost.cache.views.statements import may_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from support.servers.databases import async_url
 from support.until import until, until_sync

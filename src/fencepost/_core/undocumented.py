@@ -57,6 +57,16 @@ def connections_of(session: Any) -> dict[Any, bool]:
     }
 
 
+def is_in_begin_block(connection: Any) -> bool:
+    """Return whether a ``with`` block will end a connection's transaction, or else true."""
+    return getattr(connection, "_trans_context_manager", True) is not None
+
+
+def is_sqlalchemy_greenlet(greenlet: object) -> bool:
+    """Return whether SQLAlchemy's async API has started a greenlet, or else false."""
+    return type(greenlet).__name__ == "_AsyncIoGreenlet"
+
+
 def invalidate_pool(connection: Any, error: Exception) -> None:
     """Replace a pool's connections as SQLAlchemy does after a disconnect, or else only this one."""
     if invalidate := getattr(connection.engine.pool, "_invalidate", None):

@@ -7,8 +7,8 @@ import re
 import pytest
 from sqlalchemy import create_engine
 
-from fencepost.cache.views import statements
-from fencepost.cache.views.statements import may_write
+from fencepost._transactions import statements
+from fencepost._transactions.statements import may_write
 
 FRAGMENTS = [*"'\"`\\;#[]\r\n\t ", "--", "/*", "*/", "$$", "\r\n", " SELECT 1 ", "; SELECT "]
 COMMENTS = ["--{}\n", "-- {}\n", "-- {}\r", "#{}\n", "/*{}*/", "/* /*{}*/ SELECT */"]

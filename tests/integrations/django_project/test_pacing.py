@@ -9,7 +9,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection, transaction
 
 from fencepost import OutcomeUnknown
-from fencepost._core.django import atomic
+from fencepost._transactions import django as atomic
 from fencepost.cache import pacing
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.likes import get_likes

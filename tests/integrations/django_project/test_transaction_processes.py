@@ -82,7 +82,7 @@ assert cache.peek("kept").value == "newer"
 """
 FORK = """
 import os
-from fencepost._core.django import atomic
+from fencepost._transactions import django as atomic
 
 with transaction.atomic():
     atomic.outside_transactions(lambda: print("the parent's", flush=True))

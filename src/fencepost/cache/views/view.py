@@ -10,9 +10,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from fencepost._transactions.statements import may_write as may_write
 from fencepost.cache.views import uncommitted
 from fencepost.cache.views.requests import EarlierReads
-from fencepost.cache.views.statements import may_write as may_write
 
 
 class SourceView(ABC):

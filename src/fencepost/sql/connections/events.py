@@ -2,7 +2,7 @@
 
 One listener of a connection's event on the ``Engine`` class, even an empty one, sends every statement
 of the process through all of those events. The events of dialects, pools and sessions do not. None of
-them reports each begin and rollback, so three methods of the transaction class are wrapped.
+them reports each begin and end, so four methods of the transaction class are wrapped.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fencepost._core import undocumented
 
 ON_CURSOR: Final = ("do_execute", "do_executemany", "do_execute_no_params")
 StatementListener = Callable[[Any, str], None]
-TransactionListener = Callable[[Connection], None]
+TransactionListener = Callable[[Connection], object]
 
 # Features are imported while other threads run statements. A list may grow while they iterate it,
 # but SQLAlchemy's own collections of listeners would raise.
@@ -55,6 +55,27 @@ def before_rollback(listener: TransactionListener) -> None:
 
     for name in ("rollback", "close"):
         setattr(RootTransaction, name, wrap(getattr(RootTransaction, name)))
+
+
+def after_end(listener: Callable[[Connection, bool], None]) -> None:
+    """Call a listener when a connection's transaction has ended, with whether it has committed."""
+
+    def wrap(method: Callable[[RootTransaction], None], commits: bool) -> Any:
+        @functools.wraps(method)
+        def end(self: RootTransaction) -> None:
+            if self.connection.get_transaction() is not self:
+                return method(self)
+            try:
+                method(self)
+            except BaseException:
+                listener(self.connection, False)
+                raise
+            return listener(self.connection, commits)
+
+        return end
+
+    for name in ("commit", "rollback", "close"):
+        setattr(RootTransaction, name, wrap(getattr(RootTransaction, name), name == "commit"))
 
 
 def listen_on(connection: Connection, name: str, listener: Callable[..., None]) -> None:

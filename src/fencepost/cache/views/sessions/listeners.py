@@ -22,6 +22,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from fencepost._core import undocumented
 from fencepost._core.aio import clock
+from fencepost._transactions.statements import changed_table, changes_rows, may_lock, may_write
 from fencepost.cache.views.sessions import unseen
 from fencepost.cache.views.sessions.observers import (
     follow_change,
@@ -45,7 +46,6 @@ from fencepost.cache.views.sessions.state import (
     transaction_of,
     undone_at,
 )
-from fencepost.cache.views.statements import changed_table, changes_rows, may_lock, may_write
 from fencepost.sql.connections import driver_calls, events
 
 _MAX_CACHED_STATEMENT: Final = 8192  # Longer ones have lists of values, and rarely recur.

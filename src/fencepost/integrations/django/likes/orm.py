@@ -16,8 +16,8 @@ from django.db import Error, connections
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
-from fencepost._core.django import atomic
 from fencepost._core.sync import shielded
+from fencepost._transactions import django as atomic
 from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.db.database import check_destination, wrapper_of
 from fencepost.likes.sql.writing.rows import AFTER_COMMIT
@@ -34,7 +34,7 @@ def transact(engine: Engine, work: transactions.Work[T]) -> T:
 
     The callbacks may concern other users' likes, so they wait for the end of the caller's ``atomic()``.
     """
-    imitated: list[atomic.Transaction] = []
+    imitated: list[atomic.OfConnection] = []
     callbacks: list[Any] = []
 
     def collecting(connection: Connection) -> tuple[T, list[Any]]:

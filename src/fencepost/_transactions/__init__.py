@@ -1,0 +1,120 @@
+"""The transactions that the application has open when it calls fencepost.
+
+Nothing may escape such a transaction, so work that must follow it waits for its end. That work stays on
+the caller's thread, because another thread would lack the caller's tenant and its connection's settings.
+
+``base`` holds the waiting work. ``django`` and ``sqlalchemy`` find the transactions and report their
+ends, and ``statements`` recognizes their writes. Neither library is imported unless the process has it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import sys
+from collections.abc import Callable, Coroutine
+from concurrent import futures
+from typing import Any, Final
+
+from fencepost._core.aio import run_to_end, running_loop
+from fencepost._core.port import Port
+from fencepost._transactions import django
+from fencepost._transactions.base import Step, Transaction, Writers, tick, watching
+
+__all__ = ["Step", "Transaction", "Watch", "around", "of_caller", "run_on", "track"]
+_LOOP_WAIT: Final = 1.0
+
+
+def track() -> None:
+    """Observe the transactions of the libraries that the process has imported, from now on."""
+    django.track()
+    sqlalchemy_adapter()
+
+
+def sqlalchemy_adapter() -> Any:
+    """Return the module ``sqlalchemy`` of this package, or None without SQLAlchemy 2."""
+    version = getattr(sys.modules.get("sqlalchemy"), "__version__", None)
+    return version and _adapter_for(version)
+
+
+@functools.cache
+def _adapter_for(version: str) -> Any:
+    if version.startswith(("0.", "1.")):
+        return None
+    import fencepost._transactions.sqlalchemy as adapter
+
+    return adapter
+
+
+def of_caller(io: Port) -> list[Transaction]:
+    """Return the open transactions of the code that calls a port, other than those around a test."""
+    own, _ = around(io, passed=False)
+    return [each for each in own if each.is_real]
+
+
+def around(io: Port, *, passed: bool = True) -> tuple[list[Transaction], list[Transaction]]:
+    """Return the open transactions that the caller has used, and the *passed* ones.
+
+    A passed transaction has outlasted the context that last used it, as one from a sync dependency of
+    FastAPI has. It may belong to any request.
+    """
+    own = django.of_caller(io) if "django.db" in sys.modules else []
+    if "sqlalchemy" not in sys.modules or not (adapter := sqlalchemy_adapter()) or not adapter.live:
+        return own, []
+    own += adapter.claimed()
+    return own, [each for each in adapter.passed() if each not in own] if passed else []
+
+
+class Watch:
+    """Finds the transactions in which the caller writes from now on."""
+
+    __slots__ = ("_began", "_io", "_unflushed", "_writers")
+
+    def __init__(self, io: Port) -> None:
+        own, passed = around(io)
+        self._io = io
+        self._unflushed = {each: each.unflushed() for each in own + passed} if own or passed else {}
+        self._began = tick()
+        self._writers = Writers()
+        outer = watching.get()
+        if outer and outer[-1].is_complete:
+            outer = tuple(each for each in outer if not each.is_complete)
+        watching.set((*outer, self._writers))
+
+    def stop(self) -> list[Transaction]:
+        """Return those that are still open. From now on, they count as the caller's."""
+        writers = self._writers
+        writers.is_complete = True
+        own, passed = around(self._io)
+        if not (own or passed or writers):
+            return []
+        suspects = [*own, *writers]
+        if not any(each is writers for each in watching.get()):  # It began in another context.
+            suspects += passed
+        found = [each for each in suspects if each.has_written_since(self._began)]
+        # Nothing shows who has changed a row. A caller that has sent no write is suspected of it.
+        changeable = own if writers else own + passed
+        before = self._unflushed
+        found += [each for each in changeable if each.unflushed() not in (None, before.get(each))]
+        writers.clear()
+        found = [each for each in dict.fromkeys(found) if each.is_open and each.is_real]
+        for each in found:
+            each.adopt()
+        return found
+
+
+def run_on(
+    loop: asyncio.AbstractEventLoop | None, work: Callable[[], Coroutine[Any, Any, None]]
+) -> bool:
+    """Run async work at the end of a transaction and wait for it. Return False if that is impossible."""
+    if loop is None or not loop.is_running():
+        return False
+    if (current := running_loop()) is None:
+        # The wait has a limit, because the event loop may be waiting for this thread.
+        futures.wait([asyncio.run_coroutine_threadsafe(work(), loop)], _LOOP_WAIT)
+        return True
+    adapter = sqlalchemy_adapter()
+    if current is not loop or not (adapter and adapter.can_await()):
+        return False
+    adapter.await_only(run_to_end(work()))
+    return True

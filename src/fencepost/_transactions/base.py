@@ -1,0 +1,204 @@
+"""A transaction of the application, and the work that waits for its end."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+from collections import deque
+from collections.abc import Callable
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, Final, TypeVar
+
+from fencepost._core.sync import shielded
+from fencepost.observe import log
+
+T = TypeVar("T")
+Work = Callable[[], object]
+_SAVEPOINT: Final = re.compile(
+    r"(?:SAVEPOINT|(?P<rollback>ROLLBACK) TO(?: SAVEPOINT)?) (?P<name>\S+)", re.IGNORECASE
+)
+tick: Final = itertools.count(1).__next__
+"""Orders the writes of all transactions and the starts of all watches."""
+
+
+class Writers(set["Transaction"]):
+    """The transactions in which a context and its children have written during a watch."""
+
+    is_complete = False
+
+
+watching: Final[ContextVar[tuple[Writers, ...]]] = ContextVar("fencepost_watches", default=())
+
+
+@dataclass(slots=True, eq=False)
+class Step:
+    """A point in a transaction.
+
+    Attributes:
+        is_undone: Whether a rollback to an earlier savepoint has undone it.
+    """
+
+    transaction: Transaction
+    is_undone: bool = False
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether what was written at this point is certainly stored."""
+        return bool(self.transaction.committed) and not self.is_undone
+
+
+class Transaction:
+    """One transaction. Each of the application's has one, so it is empty until it is needed.
+
+    Attributes:
+        committed: Whether it is known to have committed, or None while it is open.
+        last_write: The ``tick()`` of its last statement that may have written, or 0.
+        failure: The error that its caller gets after the end.
+    """
+
+    committed: bool | None = None
+    last_write = 0
+    failure: Exception | None = None
+    _has_steps = _has_work = False
+    _pid: int
+
+    @property
+    def is_real(self) -> bool:
+        """False if it surrounds a test, which rolls it back."""
+        return True
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has not ended. A forked child cannot end its parent's, so that is not open."""
+        return self.committed is None and self._pid == os.getpid()
+
+    @property
+    def has_written(self) -> bool:
+        """Whether it has changes that only its commit would store."""
+        return self.has_written_since(0)
+
+    def has_written_since(self, moment: int) -> bool:
+        """Return whether it has sent such a change after a ``tick()``."""
+        return self.last_write > moment
+
+    def unflushed(self) -> object:
+        """Describe the changes that it has not sent, or return None if there are none."""
+        return None
+
+    def adopt(self) -> None:
+        """Count it among the transactions of the current context."""
+
+    def after_end(self, work: Work, *, late: bool = False) -> None:
+        """Call ``work`` with the current context variables, after the commit or the rollback.
+
+        Calls keep their order, but the ``late`` ones come last. Those tell other processes to go on,
+        which then expect the caches to be current. An error is logged.
+        """
+        if self.committed is None and not self._has_work:
+            self._has_work = True
+            self._expect_end()
+        self._waiting[late].append(partial(copy_context().run, work))
+        if self.committed is not None:
+            self.end()
+
+    def after_commit(self, work: Work, *, late: bool = False, raises: bool = False) -> None:
+        """Call ``work`` after the commit, unless the current savepoint is rolled back.
+
+        With ``raises``, the first error reaches the caller of the commit, after all other work.
+        """
+        self.after_end(partial(self._if_committed, self.step(), work, raises), late=late)
+
+    def step(self) -> Step:
+        """Return the current point of the transaction."""
+        self._has_steps = True
+        self._steps.append(step := Step(self))
+        return step
+
+    def attached(self, create: Callable[[Transaction], T]) -> T:
+        """Return the object that ``create`` has made for this transaction, calling it only once."""
+        if create not in self._attached:
+            self._attached[create] = create(self)
+        attached: T = self._attached[create]
+        return attached
+
+    def end(self, *, committed: bool = False) -> None:
+        """Run the work that waits. The outcome of the first call counts."""
+        if self.committed is None:
+            self.committed = committed
+        for name in ("_attached", "_steps", "_savepoints"):
+            vars(self).pop(name, None)
+        early, late = vars(self).get("_waiting", ((), ()))
+        while (early or late) and self._pid == os.getpid():
+            try:
+                with shielded():
+                    (early or late).popleft()()
+            except Exception:  # The outcome of the caller's block must not change.
+                log.exception("work that waited for the end of a transaction failed")
+            except BaseException:  # Nothing else would run the rest.
+                self.end()
+                raise
+
+    def raise_failure(self) -> None:
+        """Raise the first error of the work that ``raises``."""
+        if (failure := self.failure) is not None:
+            self.failure = None
+            raise failure
+
+    def note_write(self) -> None:
+        """Record a statement that may write."""
+        self.last_write = tick()
+        for writers in watching.get():
+            if not (writers.is_complete or self in writers):
+                # A leader's watch lasts for any number of transactions.
+                writers -= {each for each in tuple(writers) if not each.is_open}
+                writers.add(self)
+
+    def note_statement(self, sql: str) -> None:
+        """Follow the savepoints that a statement creates or returns to."""
+        if self._has_steps and (savepoint := _SAVEPOINT.match(sql)):
+            note = self.note_rollback if savepoint["rollback"] else self.note_savepoint
+            note(savepoint["name"])
+
+    def note_savepoint(self, name: object) -> None:
+        """Record a new savepoint."""
+        if self._has_steps:
+            self._savepoints[name] = len(self._steps)
+
+    def note_rollback(self, savepoint: object) -> None:
+        """Record a rollback to a savepoint. An unknown one precedes all steps."""
+        first = self._savepoints.get(savepoint, 0)
+        for step in self._steps[first:]:
+            step.is_undone = True
+        del self._steps[first:]
+
+    def _expect_end(self) -> None:
+        """Prepare for the first work that waits."""
+
+    def _if_committed(self, step: Step, work: Work, raises: bool) -> None:
+        try:
+            if step.is_committed:
+                work()
+        except Exception as error:
+            if not raises or self.failure is not None:
+                raise
+            self.failure = error
+
+    @cached_property
+    def _waiting(self) -> tuple[deque[Work], deque[Work]]:
+        return deque(), deque()
+
+    @cached_property
+    def _attached(self) -> dict[object, Any]:
+        return {}
+
+    @cached_property
+    def _steps(self) -> list[Step]:
+        return []
+
+    @cached_property
+    def _savepoints(self) -> dict[object, int]:
+        """The number of steps before each savepoint."""
+        return {}

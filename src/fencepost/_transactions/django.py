@@ -1,0 +1,233 @@
+"""The transactions of Django's connections.
+
+Django has no signal for a rollback. Its ``commit()`` and ``rollback()`` return while the connection
+is still outside autocommit, so an ``atomic()`` block ends in ``set_autocommit()``, its last step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from functools import cached_property, partial
+from typing import Any, Final
+
+from fencepost._core.aio import AsyncPort
+from fencepost._core.django import loaded, undocumented
+from fencepost._core.django.connections import django_connections
+from fencepost._core.port import Port
+from fencepost._transactions.base import Transaction, Work
+from fencepost._transactions.statements import may_write
+
+_HOOK: Final = "_fencepost_end_hook"
+_begun: Final[ContextVar[tuple[OfConnection, ...]]] = ContextVar("fencepost_atomic", default=())
+"""Leads a coroutine below ``async_to_sync`` to the transactions of the thread that awaits it."""
+
+
+class _Thread(threading.local):
+    """Lets a thread without a transaction skip the search of its connections, which is slow."""
+
+    is_tracked = False
+    may_have_transaction = False
+
+
+_thread: Final = _Thread()
+
+
+class OfConnection(Transaction):
+    """One transaction of a Django connection, and its execute wrapper.
+
+    Attributes:
+        is_atomic: Whether an ``atomic()`` block ends it, and not the application's ``commit()``.
+    """
+
+    def __init__(self, connection: Any, *, is_atomic: bool) -> None:
+        self.connection = connection
+        self.is_atomic = is_atomic
+        self._pid = os.getpid()
+        self._unwrap = undocumented.add_execute_wrapper(connection, self)
+
+    def __call__(self, execute: Callable[..., Any], sql: Any, *details: Any) -> Any:
+        if self.committed is None:
+            if may_write(text := str(sql)):
+                self.note_write()
+            else:
+                self.note_statement(text)
+        return execute(sql, *details)
+
+    @property
+    def is_real(self) -> bool:
+        return in_transaction(self.connection)
+
+    def on_commit(self) -> None:
+        """End the transaction as committed."""
+        self.end(committed=True)
+
+    def end(self, *, committed: bool = False) -> None:
+        if self.committed is None:
+            with contextlib.suppress(ValueError):  # A test may have replaced the wrappers.
+                self._unwrap()
+        super().end(committed=committed)
+
+    def _expect_end(self) -> None:
+        # The site's callbacks may depend on the work, and Django drops the rest after an error.
+        if self.is_atomic and undocumented.in_atomic_block(self.connection):
+            undocumented.call_first_on_commit(self.connection, self.on_commit)
+
+
+class _Hook:
+    """Replaces the methods that begin and end the transactions of one connection."""
+
+    def __init__(self, connection: Any) -> None:
+        self.current: OfConnection | None = None
+        self._connection = connection
+        self._has_committed = False
+        connection.set_autocommit = partial(self._set_autocommit, connection.set_autocommit)
+        connection.commit = partial(self._finish, connection.commit, True)
+        connection.rollback = partial(self._finish, connection.rollback, False)
+        connection.close = partial(self._close, connection.close)
+        setattr(connection, _HOOK, self)
+
+    def _set_autocommit(self, call: Any, autocommit: bool, *args: Any, **options: Any) -> None:
+        # Inside atomic(), Django refuses the call.
+        if undocumented.ends_with_atomic_block(self._connection):
+            call(autocommit, *args, **options)
+            return
+        with self._ending():
+            call(autocommit, *args, **options)  # It runs the on_commit callbacks.
+        if not autocommit and self._belongs_to_thread:
+            begin(self._connection, is_atomic=undocumented.is_call_of_atomic(options))
+
+    def _finish(self, call: Work, commits: bool) -> None:
+        current = self.current
+        if current is None or current.is_atomic or undocumented.in_atomic_block(self._connection):
+            call()
+            self._has_committed = commits
+            return
+        with self._ending():
+            try:
+                call()
+                self._has_committed = commits
+            finally:  # Without autocommit, the next transaction follows at once.
+                begin(self._connection, is_atomic=False)
+
+    def _close(self, call: Work) -> None:
+        try:
+            call()
+        finally:
+            if self.current is not None and undocumented.is_closed(self._connection):
+                with self._ending():
+                    self._has_committed = False
+
+    @contextlib.contextmanager
+    def _ending(self) -> Iterator[None]:
+        ending = self.current
+        self.current = None
+        try:
+            yield
+        finally:
+            committed = self._has_committed
+            self._has_committed = False
+            if ending is not None:
+                ending.end(committed=committed)
+                ending.raise_failure()
+
+    @cached_property
+    def _belongs_to_thread(self) -> bool:
+        """Whether the ORM uses the connection, unlike one that was opened for flushes or relays."""
+        return self._connection in django_connections()
+
+
+def install(connection: Any) -> _Hook:
+    """Give a connection the hook, unless it has it."""
+    return getattr(connection, _HOOK, None) or _Hook(connection)
+
+
+def track() -> None:
+    """Give the hook to this thread's connections, and to all that connect from now on."""
+    if not _thread.is_tracked and loaded("django.db"):
+        from django.db.backends.signals import connection_created
+
+        connection_created.connect(_on_connect)
+        _thread.is_tracked = True
+        for connection in django_connections():
+            _on_connect(connection)
+
+
+def _on_connect(connection: Any, **_: object) -> None:
+    if connection in django_connections():
+        install(connection)
+        of_connection(connection)
+        _thread.may_have_transaction = True
+
+
+def begin(connection: Any, *, is_atomic: bool = True) -> OfConnection:
+    """Record that a transaction has begun on a connection of this thread."""
+    transaction = install(connection).current = OfConnection(connection, is_atomic=is_atomic)
+    earlier = (each for each in _begun.get() if each.is_open)
+    _begun.set((*earlier, transaction))
+    _thread.may_have_transaction = True
+    return transaction
+
+
+def in_transaction(connection: Any) -> bool:
+    """Return whether a connection has a transaction, other than that of a ``TestCase``."""
+    if blocks := undocumented.atomic_blocks(connection):
+        # A TestCase never commits, and its tests expect the cache to work.
+        return not undocumented.is_test_case(blocks[0])
+    return undocumented.autocommit_is_off(connection)
+
+
+def of_connection(connection: Any) -> OfConnection | None:
+    """Return the open transaction of a connection, other than that of a ``TestCase``."""
+    if not in_transaction(connection):
+        return None
+    is_atomic = undocumented.ends_with_atomic_block(connection)
+    transaction = install(connection).current or begin(connection, is_atomic=is_atomic)
+    return transaction if transaction.is_open else None
+
+
+def of_thread() -> list[OfConnection]:
+    """Return the open transactions of this thread."""
+    if not _thread.is_tracked:
+        track()
+    if not _thread.may_have_transaction:
+        return []
+    connections = django_connections()
+    _thread.may_have_transaction = any(map(undocumented.autocommit_is_off, connections))
+    found = [*filter(None, map(of_connection, connections))]
+    _thread.may_have_transaction |= bool(found)
+    return found
+
+
+def of_caller(io: Port) -> list[Transaction]:
+    """Return the open transactions that the application's code joins if a port calls it.
+
+    A coroutine joins them through ``sync_to_async``. Their thread may be busy, so it is not asked.
+    Only a connection that had the hook when its transaction began is then found.
+    """
+    if not isinstance(io, AsyncPort):
+        return [*of_thread()]
+    if not _thread.is_tracked:
+        track()
+    return [each for each in _begun.get() if each.is_open and each.is_real]
+
+
+def outside_transactions(work: Work) -> None:
+    """Call ``work`` as soon as this thread has left ``atomic()`` on every database."""
+    for transaction in of_thread():
+        if transaction.is_atomic:
+            transaction.after_end(partial(outside_transactions, work))
+            return
+    work()
+
+
+@contextlib.contextmanager
+def savepoints() -> Iterator[None]:
+    """Keep a failed statement in the block from breaking this thread's ``atomic()`` blocks."""
+    with contextlib.ExitStack() as stack:
+        for connection in filter(undocumented.in_atomic_block, django_connections()):
+            stack.enter_context(loaded("django.db.transaction").atomic(connection.alias))
+        yield

@@ -1,0 +1,304 @@
+"""The transactions of SQLAlchemy's sessions and connections.
+
+Importing this module adds listeners to all engines and sessions. A session stands for the connections
+whose transactions it commits, because it ends after it has returned them to their pools.
+
+A context *claims* each transaction that it uses, and its child tasks inherit the claim.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import contextlib
+import functools
+import os
+import sys
+import weakref
+from contextvars import ContextVar
+from typing import Any, Final
+from weakref import ref
+
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util import await_only as await_only
+
+from fencepost._core import undocumented
+from fencepost._core.aio import running_loop
+from fencepost._transactions.base import Transaction
+from fencepost._transactions.statements import may_write
+from fencepost.sql.connections import events
+
+_RECORD: Final = "_fencepost_transaction"
+_MAX_CLAIMS: Final = 16
+_MAX_COMPARED: Final = 100
+_MAX_CACHED_STATEMENT: Final = 8192  # Longer ones have lists of values, and rarely recur.
+_may_write: Final = functools.lru_cache(maxsize=256)(may_write)
+
+
+class _Claim:
+    """A context's use of a transaction. Only that context keeps this object alive."""
+
+    def __init__(self) -> None:
+        task = asyncio.current_task() if running_loop() else None
+        self._task = None if task is None else ref(task)
+
+    def is_running(self) -> bool:
+        """Return false if its task has ended. A socket can keep the context of such a task."""
+        return self._task is None or ((task := self._task()) is not None and not task.done())
+
+
+_claims: Final[ContextVar[dict[_Record, _Claim]]] = ContextVar("fencepost_claims", default={})  # noqa: B039 - It is replaced, and never changed.
+live: Final[set[ref[_Record]]] = set()
+"""The transactions that are open."""
+
+
+class _Record(Transaction):
+    """The transaction of a session or a connection, which it does not keep alive."""
+
+    _claim: ref[_Claim] | None = None
+    _finalizer: weakref.finalize[..., Any] | None = None
+
+    def __init__(self, user: Session | Connection) -> None:
+        self.user: ref[Any] = ref(user)
+        self._pid = os.getpid()
+        setattr(user, _RECORD, self)
+        live.add(ref(self, live.discard))
+
+    @property
+    def is_open(self) -> bool:
+        return super().is_open and (self._has_work or self.user() is not None)
+
+    @property
+    def is_passed(self) -> bool:
+        claim = self._claim and self._claim()
+        return claim is None or not claim.is_running()
+
+    def adopt(self) -> None:
+        claims = _claims.get()
+        if self not in claims:
+            kept = [item for item in claims.items() if item[0].committed is None]
+            claims = dict(kept[-_MAX_CLAIMS:])
+            claims[self] = _Claim()
+            self._claim = ref(claims[self])
+            _claims.set(claims)
+
+    def end(self, *, committed: bool = False) -> None:
+        live.discard(ref(self))
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        if self._has_work or self.committed is not None:
+            super().end(committed=committed)
+        else:
+            self.committed = committed
+
+    def _expect_end(self) -> None:
+        if (user := self.user()) is not None:
+            # The collector runs at any point of any thread, which may hold a lock that the work needs.
+            self._finalizer = weakref.finalize(user, _thread.start_new_thread, self.end, ())
+            self._finalizer.atexit = False
+
+
+class _OfConnection(_Record):
+    """A connection's transaction.
+
+    Attributes:
+        owner: The session that commits it.
+        guest: The last session that has only joined it.
+    """
+
+    owner: OfSession | None = None
+    guest: OfSession | None = None
+
+    @property
+    def is_real(self) -> bool:
+        # A test suite calls begin(), binds its sessions to the connection, and never commits.
+        return self.guest is None or undocumented.is_in_begin_block(self.user())
+
+    def writer(self) -> _Record:
+        """Return the transaction at whose end the connection's next write is stored or undone."""
+        if self.owner is not None:
+            return self.owner
+        if self.guest is not None and self.guest.is_open and not self.is_real:
+            return self.guest
+        return self
+
+    def has_written_since(self, moment: int) -> bool:
+        connection = self.user()
+        return self.last_write > moment and connection is not None and not autocommits(connection)
+
+
+class OfSession(_Record):
+    """A session's transaction. If it has joined another one, it lasts until that ends."""
+
+    connections: tuple[_OfConnection, ...] = ()
+    last_commit: SessionTransaction | bool | None = False  # A savepoint, or None for all.
+
+    @property
+    def has_written(self) -> bool:
+        session = self.user()
+        has_unflushed = session is not None and undocumented.has_unflushed(session)
+        return has_unflushed or self.has_written_since(0)
+
+    def has_written_since(self, moment: int) -> bool:
+        return self.last_write > moment and any(
+            each.has_written_since(moment) for each in self.connections
+        )
+
+    def unflushed(self) -> object:
+        session = self.user()
+        if session is None or not (count := undocumented.count_unflushed(session)):
+            return None
+        if count > _MAX_COMPARED:  # Comparing them for each write would make an import quadratic.
+            return object() if self in _claims.get() else count
+        with contextlib.suppress(RuntimeError):  # Another thread is changing the session.
+            rows = (*session.new, *session.dirty)
+            return count, [[*map(_Same, vars(row).values())] for row in rows]
+        return object()
+
+    def leave(self) -> None:
+        """End with the session, or else with the transactions that it has joined."""
+        for connection in self.connections:
+            if connection.committed is None and connection.owner is not self:
+                outer = connection.writer()
+                if outer is not self and outer.is_open and outer.is_real and self._has_work:
+                    outer.after_end(functools.partial(self._leave_after, outer))
+                    return
+        self.end(committed=self.last_commit is None)
+
+    def _leave_after(self, outer: Transaction) -> None:
+        if not outer.committed:
+            self.last_commit = False
+        self.leave()
+
+
+class _Same:
+    """Compares a value by identity. It keeps the value, so that no other one gets its address."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+        self._size = len(value) if isinstance(value, list | set | dict) else None
+
+    def __eq__(self, other: object) -> bool:
+        return (
+            isinstance(other, _Same) and self._value is other._value and self._size == other._size
+        )
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+def claimed() -> list[Transaction]:
+    """Return the open transactions that the current context has used."""
+    return [each for each in _claims.get() if each.is_open and ref(each) in live]
+
+
+def passed() -> list[Transaction]:
+    """Return the open transactions that no running context has claimed."""
+    records = (reference() for reference in live.copy())
+    return [each for each in records if each is not None and each.is_passed and each.is_open]
+
+
+def of_session(session: Session) -> OfSession:
+    """Return a session's transaction. It begins one if there is none."""
+    if not session.in_transaction():
+        session.begin()
+    record: OfSession | None = getattr(session, _RECORD, None)
+    return record or OfSession(session)
+
+
+def autocommits(connection: Connection) -> bool:
+    """Ask the driver, because an application can also set this mode without SQLAlchemy."""
+    if connection.invalidated or connection.closed:
+        return False
+    pooled = connection.connection
+    if connection.dialect.name == "sqlite":
+        return not getattr(pooled.driver_connection, "in_transaction", True)
+    if is_on := getattr(pooled.driver_connection, "get_autocommit", None):  # MySQL's drivers.
+        return bool(is_on())
+    return getattr(pooled.dbapi_connection, "autocommit", False) is True
+
+
+def can_await() -> bool:
+    """Return whether the caller runs below SQLAlchemy's async API, so that ``await_only`` works."""
+    greenlet = sys.modules.get("greenlet")
+    return greenlet is not None and undocumented.is_sqlalchemy_greenlet(greenlet.getcurrent())
+
+
+def _on_statement(context: Any, sent: str) -> None:
+    connection = getattr(context, "root_connection", None)
+    if (record := getattr(connection, _RECORD, None)) is None:
+        if connection is None or not connection.in_transaction():
+            return
+        record = _OfConnection(connection)  # It began before this module was imported.
+    writer = record.owner or record.writer()
+    if writer not in _claims.get():
+        writer.adopt()
+    # A listener may have added a comment that is unique, or that hides where the statement ends.
+    statement = getattr(context, "statement", sent)
+    if (may_write if len(statement) > _MAX_CACHED_STATEMENT else _may_write)(statement):
+        if writer is record:
+            record.guest = None  # The application uses the connection itself.
+        writer.note_write()
+        record.last_write = writer.last_write
+    elif writer is record:
+        record.note_statement(statement)
+
+
+def _on_connection_end(connection: Connection, committed: bool) -> None:
+    if (record := vars(connection).pop(_RECORD, None)) is not None:
+        record.end(committed=committed)
+        record.raise_failure()
+
+
+def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:
+        OfSession(session).adopt()
+    elif transaction.nested:
+        of_session(session).note_savepoint(transaction)
+
+
+def _on_connect(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if transaction.parent is None:
+        is_own = isinstance(session.bind, Engine) and connection.engine is session.bind
+        _join(session, connection, is_own or undocumented.connections_of(session).get(connection))
+
+
+def _join(session: Session, connection: Connection, commits: bool | None) -> None:
+    own = getattr(session, _RECORD, None) or OfSession(session)
+    joined = getattr(connection, _RECORD, None) or _OfConnection(connection)
+    own.connections += (joined,)
+    if commits:
+        joined.owner = own
+        live.discard(ref(joined))
+    elif joined.owner is None:
+        if joined.guest is None or not joined.guest.is_open:
+            joined.guest = own
+        joined.adopt()
+
+
+def _on_commit(session: Session) -> None:
+    if (record := getattr(session, _RECORD, None)) is not None:
+        record.last_commit = session.get_nested_transaction()
+
+
+def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
+    if (record := getattr(session, _RECORD, None)) is None:
+        return
+    if transaction.parent is None:
+        delattr(session, _RECORD)
+        record.leave()
+        record.raise_failure()
+    elif transaction.nested and record.last_commit is not transaction:
+        record.note_rollback(transaction)
+
+
+# Another thread may call a listener at once, so all of their helpers must exist first.
+events.after_end(_on_connection_end)
+events.before_begin(_OfConnection)
+events.before_statement(_on_statement)
+event.listen(Session, "after_transaction_end", _on_session_end)
+event.listen(Session, "after_commit", _on_commit)
+event.listen(Session, "after_begin", _on_connect)
+event.listen(Session, "after_transaction_create", _on_session_begin)
+for _earlier in undocumented.open_session_connections():
+    _join(*_earlier)
