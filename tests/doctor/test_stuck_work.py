@@ -279,10 +279,13 @@ def test_pausing_a_retired_queue_ends_the_report_of_its_schedule(queue, run, stu
 
 
 @pytest.mark.parametrize(("name", "reported"), [("export", True), ("election:boss", False)])
-def test_lock_is_named_only_with_waiters(client, stuck, name, reported):
+def test_lock_is_named_with_waiters_or_after_an_hour(client, stuck, name, reported):
     keys = lock_keys(client.namespace, name)
-    client.command("SET", keys.lock, "attempt 1 1000 host:42", "PX", HOUR)
+    since = int(client.port.server_ms()) - HOUR // 2
+    client.command("SET", keys.lock, f"attempt 1 {since} host:42", "PX", HOUR)
     assert not stuck()
+    client.command("SET", keys.lock, f"attempt 1 {since - HOUR} host:42", "PX", HOUR)
+    assert ("by 'host:42'" in stuck()) == reported
     client.command("ZADD", keys.queue, 1, "waiter")
     assert ("1 waiting" in stuck()) == reported
     assert ("by 'host:42'" in stuck()) == reported

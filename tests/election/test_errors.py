@@ -153,3 +153,16 @@ async def test_error_during_a_cancellation_does_not_continue_the_campaign(rival)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+
+
+@each_api
+async def test_generator_is_refused_as_work(api):
+    def rows(term):
+        yield
+
+    async def later(term):
+        yield
+
+    for callbacks in ({"work": rows}, {"work": later}, {"work": id, "started": rows}):
+        with pytest.raises(errors.Refused, match="would never run"):
+            await api.call(api.election().run, **callbacks)

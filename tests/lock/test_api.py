@@ -73,6 +73,7 @@ async def test_zero_wait_sends_one_request(
         *({"wait": bad} for bad in (-0.1, math.nan, -math.inf, "10", None, True)),
         *({"max_hold": bad} for bad in (0, math.nan, -1, None)),
         {"ttl": 10, "max_hold": 5},
+        {"max_ttl": 60},  # It needs after_restart="wait".
         *({"fair": 1}, {"reentrant": None}, {"owner": ""}),
     ],
     ids=str,
@@ -159,7 +160,7 @@ async def test_decorated_functions_hold_the_lock(open_adapter: OpenAdapter) -> N
 
     for made, generator in ((threads, rows), (threads, later), (api, later)):
         with pytest.raises(
-            Refused, match=r"is a generator.*max_hold"
+            Refused, match=r"is a generator.*with block"
         ):  # Its body would run after the release.
             made.lock("job")(generator)
 

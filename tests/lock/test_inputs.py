@@ -1,12 +1,10 @@
 """Name templates in decorators, non-string names and timedelta durations."""
 
 import datetime
-import functools
 import inspect
 import uuid
 from dataclasses import replace
 from datetime import timedelta
-from decimal import Decimal
 
 import pytest
 
@@ -48,7 +46,7 @@ async def test_decorator_locks_the_name_of_each_call(api, client, which):
 
 @pytest.mark.parametrize(
     "value",
-    ["42", "a-b c@d", "{x}", -1, 1.5, None, uuid.UUID(int=7), Decimal("1.50"), datetime.date.min],
+    ["42", "a-b c@d", "{x}", -1, None, uuid.UUID(int=7), datetime.date.min],
 )
 def test_template_matches_an_f_string(client, value):
     @client.lock("item:{value}")
@@ -81,45 +79,6 @@ def test_nesting_is_checked_per_name(client, reentrant):
     assert is_free(client.lock("n:1"))
 
 
-@pytest.mark.parametrize(("name", "warns"), [("{tag}:x", True), ("a{", False), ("{{n}}", False)])
-def test_braces_without_a_parameter_stay_literal(client, caplog, name, warns):
-    assert not client.lock(name)(lambda n: is_free(client.lock(name)))(1)
-    assert (name in caplog.text) == warns
-
-
-@each_api
-@pytest.mark.parametrize("which", DECORATORS)
-async def test_name_that_cannot_be_filled_in_is_one_shared_lock(api, client, caplog, which):
-    probe = DECORATORS["write" if which == "read" else which]
-
-    def held(order, name):
-        return not is_free(probe(client, name))
-
-    async def held_async(order, name):
-        return held(order, name)
-
-    invalid = ("{order.total}", "{order}:{typo}", "{order}{name}", "{order!r}", "{order}}")
-    for name, order in {"a:{order}": object(), "{order}": "", **dict.fromkeys(invalid, 1)}.items():
-        caplog.clear()
-        function = DECORATORS[which](api.client, name)(held_async if api.kind == "async" else held)
-        assert await api.call(function, order, name)
-        assert await api.call(function, order, name)
-        assert caplog.text.count("share one lock") == 1
-
-
-def test_name_that_cannot_be_filled_in_does_not_exclude_the_filled_in_name(client):
-    pay = client.lock("order:{order}")(lambda order: is_free(client.lock("order:42")))
-    assert not pay(42)
-    assert pay(type("Order", (), {"__str__": lambda _: "42"})())
-
-
-def test_field_that_an_inner_decorator_supplies_stays_literal(client):
-    def held(session):
-        return not is_free(client.lock("{session}"))
-
-    assert client.lock("{session}")(functools.wraps(held)(lambda: held(1)))()
-
-
 @pytest.mark.parametrize("name", [42, uuid.UUID(int=7)])
 def test_integer_and_uuid_names_equal_their_strings(client, name):
     with client.lock_all([name, "other"]) as leases:
@@ -135,7 +94,7 @@ async def test_leases_accept_timedelta(api):
         client.lock_all(["a", "b"], **options),
         client.semaphore("x", permits=1, **options),
         client.rwlock("x", **options).write(),
-        client.lock("x", max_ttl=MINUTE, **options),
+        client.lock("x", **options),
     ):
         lease = await api.call(lock.acquire, wait=MINUTE)
         assert 20 < lease.check(at_least=MINUTE / 3) < 60
@@ -158,4 +117,5 @@ def test_elections_quorums_and_hot_keys_accept_timedelta(client, server_url):
         assert term.leader.ttl == 180
     with Quorum([server_url], max_ttl=MINUTE, timeout=MINUTE) as quorum:
         assert quorum.lock("x", ttl=MINUTE).options.ttl == quorum.max_ttl == 60
+    assert client.lock("x", after_restart="wait", max_ttl=MINUTE).options.max_ttl == 60
     assert HotKeysOptions(interval=MINUTE).interval == 60

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import datetime
 import enum
+import functools
 import pathlib
 import uuid
-from typing import Any
+from collections.abc import Hashable
+from decimal import Decimal
+from typing import Annotated, Any, Literal, NewType, SupportsInt
 
+import pydantic
 import pytest
 from django.db.models import IntegerChoices, TextChoices
 from django.utils.safestring import mark_safe
 
-from fencepost import Client
+from fencepost import Client, Refused
 from fencepost._core.keys import lock_keys
 
 
@@ -108,3 +112,96 @@ def test_each_kind_keeps_its_keys(client: Client) -> None:
         "semaphore:a%3A1}:l",
         "rwlock:a%3A1}:l",
     ]
+
+
+class Padded(int):
+    def __str__(self) -> str:
+        return f"{int(self):03d}"
+
+
+class Caseless(str):
+    __slots__ = ()
+    __hash__ = str.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return self.lower() == str(other).lower()
+
+
+Mixed = enum.Enum("Mixed", {"PAID": "paid"}, type=str)
+Numbered = enum.Enum("Numbered", {"ONE": 1}, type=int)
+LONDON = datetime.datetime.fromisoformat("2030-01-07T09:00+00:00")
+BERLIN = datetime.datetime.fromisoformat("2030-01-07T10:00+01:00")
+
+
+def annotated(hint: Any) -> Any:
+    def work(value: Any) -> None: ...
+
+    work.__annotations__["value"] = hint
+    return work
+
+
+@pytest.mark.parametrize(
+    ("value", "twin"),
+    [
+        (LONDON, BERLIN),
+        (LONDON.timetz(), BERLIN.timetz()),
+        (Decimal("7.0"), Decimal(7)),
+        (7.0, 7),
+        (True, 1),
+        (Mixed.PAID, "paid"),
+        (Numbered.ONE, 1),
+        (Caseless("Ann"), "ann"),
+        (pathlib.PureWindowsPath("A"), pathlib.PureWindowsPath("a")),
+        ((7.0,), (7,)),
+    ],
+)
+def test_type_whose_equal_values_differ_is_refused(client: Client, value: Any, twin: Any) -> None:
+    assert value == twin
+    assert f"{value}" != f"{twin}"
+    lock = client.lock("item:{value}")
+    with pytest.raises(Refused, match=f"equal values of {type(value).__name__}"):
+        lock(annotated(Any))(value)
+    for hint in (type(value), type(value) | None, Annotated[type(value), "note"]):
+        with pytest.raises(Refused, match="cannot be filled in"):
+            lock(annotated(hint))
+
+
+@pytest.mark.parametrize("value", [object(), Padded(7), b"7", {"id": 7}])
+def test_other_object_is_refused(client: Client, value: Any) -> None:
+    with pytest.raises(Refused, match="cannot be filled in"):
+        locked_key(client, "item:{value}", value)
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        *(object, Hashable, SupportsInt, Literal[7], NewType("Id", int), "Unknown", int | None),
+        *(pathlib.Path, enum.Enum, State, datetime.date, pydantic.EmailStr, pydantic.PositiveInt),
+    ],
+)
+def test_annotation_that_admits_an_accepted_value_is_allowed(client: Client, hint: Any) -> None:
+    client.lock("item:{value}")(annotated(hint))(7)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "{value.id}",
+        "{typo}",
+        "{value}-{value}",
+        "{value!r}",
+        "{value:03}",
+        "{value}}",
+        "a:{}",
+        "a{",
+    ],
+)
+def test_invalid_template_is_refused_at_decoration(client: Client, name: str) -> None:
+    with pytest.raises(Refused, match="template"):
+        client.lock(name)(annotated(int))
+
+
+def test_argument_of_an_inner_decorator_is_refused(client: Client) -> None:
+    supplied = functools.wraps(annotated(int))(lambda: pytest.fail("it ran"))
+    with pytest.raises(Refused, match="put the lock below it"):
+        client.lock("{value}")(supplied)()

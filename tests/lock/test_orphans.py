@@ -5,6 +5,7 @@ import contextlib
 import gc
 import inspect
 import itertools
+import math
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 import fencepost
 from fencepost import Quorum
 from fencepost._core.aio import clock
+from fencepost.lock.lease import garbage
 from fencepost.lock.lease.renewer import LeaseRenewer
 from fencepost.lock.lease.state import LeaseState
 from fencepost.observe import LeaseEnded
@@ -278,3 +280,96 @@ def test_discarded_quorum_lease_is_renewed(server_url, namespace):
 def test_discarded_lease_ends_at_max_hold(client):
     client.lock("x", ttl=0.2, max_hold=0.4, wait=60).acquire()
     assert client.lock("x", wait=60).acquire().release()
+
+
+@pytest.mark.parametrize("make", LOCKS.values(), ids=LOCKS)
+def test_lease_is_renewed_without_a_limit(client, make):
+    with make(client, "x"):
+        for lease in client.lock_services().renewer.leases():
+            assert lease.renewal_span(clock() + 1e9) == lease.ttl
+    with client.lock("x", max_hold=3600) as lease:
+        assert not lease.renewal_span(clock() + 3601)
+
+
+@pytest.fixture
+def quiet_process(monkeypatch):
+    """A process whose garbage collector runs only on request."""
+    monkeypatch.setattr(garbage, "_not_before", 0.0)
+    thresholds = gc.get_threshold()
+    gc.freeze()  # This makes a collection quick.
+    gc.set_threshold(0)
+    yield
+    gc.set_threshold(*thresholds)
+    gc.unfreeze()
+
+
+def in_block(lock):
+    with lock:
+        yield
+
+
+def in_helper(lock):
+    with contextlib.contextmanager(in_block)(lock):
+        yield
+
+
+def acquired(lock):
+    lease = lock.try_acquire()
+    try:
+        yield
+    finally:
+        lease.release()
+
+
+def abandon(stream):
+    cycle = [stream]
+    cycle.append(cycle)
+
+
+@pytest.mark.usefixtures("quiet_process")
+@pytest.mark.parametrize("stream", [in_block, in_helper, acquired])
+def test_abandoned_stream_frees_its_lock(client, stream):
+    lock = client.lock("x", ttl=600)
+    rows = stream(lock)
+    next(rows)
+    assert still_renewed(client)
+    abandon(rows)
+    del rows
+    until_sync(lambda: not still_renewed(client) and lock.locked_by() is None)
+
+
+@pytest.mark.usefixtures("quiet_process")
+async def test_abandoned_async_stream_frees_its_lock(rival):
+    async def stream():
+        async with rival.lock(ttl=600):
+            yield
+
+    rows = stream()
+    await anext(rows)
+    abandon(rows)
+    del rows
+    await until(lambda: not still_renewed(rival.client))
+    assert await rival.lock().acquire(wait=60)
+
+
+@pytest.mark.usefixtures("quiet_process")
+def test_lease_in_a_cycle_ends_with_its_thread(client):
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(lambda: abandon(client.lock("x", ttl=600).acquire())).result()
+    until_sync(lambda: not still_renewed(client))
+
+
+@pytest.mark.usefixtures("quiet_process")
+def test_control_abandoned_stream_is_renewed_without_a_collection(client, monkeypatch):
+    monkeypatch.setattr(garbage, "_not_before", math.inf)
+    rows = in_block(client.lock("x", ttl=600))
+    next(rows)
+    abandon(rows)
+    del rows
+    assert still_renewed(client)
+    gc.collect()
+
+
+def test_ordinary_holder_causes_no_collection(client):
+    with contextlib.contextmanager(in_block)(client.lock("x")), client.lock("y").acquire():
+        assert not any(lease.may_be_garbage for lease in client.lock_services().renewer.leases())

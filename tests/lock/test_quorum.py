@@ -182,6 +182,27 @@ async def test_new_quorum_votes_after_max_ttl(
     await until_all_vote(api, ttl=0.3)
 
 
+@pytest.mark.parametrize("third", ["votes", "restarted with its data", "is down"])
+async def test_init_leaves_the_quarantine_of_a_used_quorum(
+    three: list[ServerProcess], open_quorum: Open, namespace: str, third: str
+) -> None:
+    await open_quorum(three).init()
+    for server in three[:2]:  # They restart without their data.
+        with Client.from_url(server.url) as client:
+            client.command("DEL", incarnation_key(namespace))
+    if third == "restarted with its data":
+        with Client.from_url(three[2].url) as client:
+            client.command("HSET", incarnation_key(namespace), "id", "earlier", "durable", 0)
+    with contextlib.ExitStack() as stack:
+        last = three[2]
+        if third == "is down":
+            last = stack.enter_context(start_servers(1))[0]
+            last.kill()
+        api = open_quorum([*three[:2], last])
+        assert not any(status.votes for status in (await api.init())[:2])
+        assert all(status.votes for status in (await api.init(force=True))[:2])
+
+
 async def test_clients_must_agree_on_max_ttl(three: list[ServerProcess], open_quorum: Open) -> None:
     """A shorter quarantine could end while another client's longer lease is still valid."""
     await open_quorum(three, max_ttl=30).init()

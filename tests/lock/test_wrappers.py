@@ -1,4 +1,4 @@
-"""A lock above other decorators holds while the body runs, or reports that it cannot."""
+"""A lock above other decorators holds while the body runs, or refuses the function."""
 
 from __future__ import annotations
 
@@ -144,17 +144,13 @@ async def test_sync_lock_allows_a_wrapper_that_finishes_or_starts_the_work(
     assert "runs after the lock's release" in caplog.text
 
 
-async def test_sync_lock_returns_a_functions_own_coroutine_and_warns_once(
-    threads: LockAdapter, caplog: pytest.LogCaptureFixture
-) -> None:
-    captured = send
-    for number in (7, 8):  # Each request decorates its own closure.
-        assert await threads.lock()(lambda number: captured(number))(number) == number
-    assert caplog.text.count("runs after the lock's release") == 1
+async def test_sync_lock_refuses_a_functions_own_coroutine(threads: LockAdapter) -> None:
+    with pytest.raises(Refused, match="returned a coroutine"):
+        threads.lock()(lambda number: send(number + 1))(7)
 
 
-async def test_wrapped_generator_is_reported_unless_the_wrapper_reads_it(
-    rival: LockAdapter, threads: LockAdapter, caplog: pytest.LogCaptureFixture
+async def test_wrapped_generator_is_refused_unless_the_wrapper_reads_it(
+    rival: LockAdapter, threads: LockAdapter
 ) -> None:
     def rows() -> Any:
         yield 1
@@ -162,18 +158,26 @@ async def test_wrapped_generator_is_reported_unless_the_wrapper_reads_it(
     async def later() -> Any:
         yield 1
 
-    assert [*threads.lock()(timed(rows))()] == [1]
-    assert [row async for row in threads.lock()(timed(later))()] == [1]
-    assert caplog.text.count("returned a generator") == 2
-    caplog.clear()
+    for wrapped in (
+        timed(rows),
+        timed(later),
+        without_wraps(rows),
+        contextlib.contextmanager(rows),
+        timed(contextlib.asynccontextmanager(later)),
+    ):
+        with pytest.raises(Refused, match="around its yield"):
+            threads.lock()(wrapped)()
+
+    @functools.wraps(later)
+    async def awaited() -> Any:
+        return later()
+
+    with pytest.raises(Refused, match="around its yield"):
+        await rival.lock()(awaited)()
     with pytest.raises(Refused, match="is a generator"):
         rival.lock()(contextlib.asynccontextmanager(later))
     assert threads.lock()(functools.wraps(rows)(lambda: list(rows())))() == [1]
     assert threads.lock()(functools.wraps(rows)(lambda: io.BytesIO(bytes(rows()))))().read()
-    assert not caplog.records
-    with threads.lock()(contextlib.contextmanager(rows))():
-        assert await rival.lock().locked_by() is None
-    assert "around its yield" in caplog.text
 
 
 async def test_recursive_function_can_be_decorated(threads: LockAdapter) -> None:

@@ -1,4 +1,4 @@
-"""Find the jobs, schedules and lock waiters that are not moving, and name the likely cause.
+"""Find the jobs, schedules and locks that are not moving, and name the likely cause.
 
 A stopped worker looks like one that cron starts, and a hung job looks like a long one. These checks
 therefore return symptoms, which only the operator's ``--max-late`` turns into warnings.
@@ -34,6 +34,7 @@ from fencepost.errors import FencepostError, ServerError
 from fencepost.jobs.protocol import server_time_ms
 
 _MAX_READ: Final = 1_000  # Queues, and locks of each kind.
+_LONG_HOLD: Final = 3600
 _MAX_ERROR: Final = 200  # Characters.
 _LIMIT_KEY: Final = re.compile(r"\[.*\]", re.DOTALL)  # It is made from a job's arguments.
 _START: Final = (
@@ -50,7 +51,7 @@ async def check_work(client: ClientContext, discovery: Discovery) -> list[Findin
     queues = []
     try:
         for kind in ("jobs", *locks.KINDS):
-            names = discovery.names(kind) if kind == "jobs" else discovery.contended(kind)
+            names = [*dict.fromkeys([*discovery.contended(kind), *discovery.names(kind)])]
             if len(names) > _MAX_READ:
                 errors.append(f"only {_MAX_READ:,} of {len(names):,} were examined")
             for stored in names[:_MAX_READ]:
@@ -62,7 +63,7 @@ async def check_work(client: ClientContext, discovery: Discovery) -> list[Findin
                         findings += _failures(row, await read_causes(client, row))
                         findings += await _late_but_moving(client, row, running)
                     elif not locks.is_election(kind, stored):
-                        findings += _waiters(await locks.read_holders(client, kind, stored))
+                        findings += _holders(await locks.read_holders(client, kind, stored))
                 except (ServerError, ValueError) as error:  # One bad key must not hide the others.
                     errors.append(f"{stored!r}: {error}")
         findings += await _check_queues(client, queues)
@@ -213,15 +214,21 @@ def _describe(cause: Cause) -> str:
     return printable(f"Task {cause.task!r} {event}: {error}")
 
 
-def _waiters(holders: list[locks.HolderRow]) -> Iterator[Symptom]:
-    if not holders or not holders[0].waiters:
+def _holders(holders: list[locks.HolderRow]) -> Iterator[Symptom]:
+    if not holders:
         return
     holders = sorted(holders, key=lambda row: row.since)
     oldest = holders[0]
-    text = (
-        f"{oldest.kind.capitalize()} {oldest.name!r}: {oldest.waiters:,} waiting, held for "
-        f"{duration(oldest.held)} by {some([*dict.fromkeys(row.owner for row in holders)])}."
-    )
+    name = f"{oldest.kind.capitalize()} {oldest.name!r}"
+    held = f"held for {duration(oldest.held)} by"
     fix = "Run `fencepost locks`. If the holder hangs, stop its process, and its lease expires."
     # A semaphore whose permits still change hands is only busy, so its newest holder counts.
-    yield symptom("locks with waiters", holders[-1].held, text, fix, "locks")
+    if oldest.waiters:
+        owners = some([*dict.fromkeys(row.owner for row in holders)])
+        text = f"{name}: {oldest.waiters:,} waiting, {held} {owners}."
+        yield symptom("locks with waiters", holders[-1].held, text, fix, "locks")
+    if oldest.held > _LONG_HOLD and not (oldest.waiters and holders[-1].held > MIN_AGE):
+        # It may be a long import, so this stays a note, even beyond --max-late.
+        text = f"{name}: {held} {oldest.owner!r}."
+        rank = (int(oldest.held),)
+        yield Symptom("note", "stuck", text, fix, ("locks",), kind="long-held locks", rank=rank)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import math
 import time
 import weakref
 from abc import ABC, abstractmethod
@@ -35,6 +34,7 @@ from fencepost.lock.context import LockContext, LockFactory
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.services import default_owner
+from fencepost.lock.wrappers import is_generator
 from fencepost.observe import TermStarted, log
 from fencepost.wire.push.subscriber import BROADCAST
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
@@ -93,9 +93,7 @@ class ElectionBase(ABC, Generic[TermT]):
         # The lock is not cached, because the default identity changes after a fork.
         options = self.options
         owner = encode_owner(self.identity, options.ttl, options.metadata)
-        return self._client.lock(
-            LOCK_PREFIX + self.name, ttl=options.ttl, wait=0, max_hold=math.inf, owner=owner
-        )
+        return self._client.lock(LOCK_PREFIX + self.name, ttl=options.ttl, wait=0, owner=owner)
 
     @contextlib.contextmanager
     def _waiter(self, waiter_class: type[WaiterT]) -> Iterator[WaiterT]:
@@ -238,6 +236,9 @@ class CandidateBase(ABC, Generic[TermT]):
         self.backoff = Backoff(options.retry, options.ttl) if retries else None
         self._election = election
         self._callbacks = callbacks or Callbacks()
+        for callback in self._callbacks:
+            if is_generator(callback):
+                raise Refused(f"{callback!r} is a generator, so its body would never run")
         self._closed = False
         self._scope = scope or (lambda: not self._closed)
         self._term: TermT | None = None

@@ -4,7 +4,8 @@
 a ``lease`` with ``options``, and ``manager`` ties it to a block. ``protocol`` runs ``scripts`` on
 one server, ``shared`` allows several holders, and ``quorum`` uses several servers. Locks reach
 their client's ``services`` through ``context``. ``fenced`` checks tokens in Redis, and ``sweep``
-cleans up after crashes. ``wrappers`` checks that a decorated function runs under its lock.
+cleans up after crashes. ``names`` fills in a decorator's name, and ``wrappers`` checks that its
+function runs under the lock.
 """
 
 from fencepost._core.fenced import Fenced

@@ -1,49 +1,32 @@
-"""Base classes that acquire one lease, for locks, semaphores and read/write locks.
-
-A decorator fills in a name such as ``"invoice:{number}"`` from the arguments of each call. Braces
-are also valid in a literal name. A name that cannot be filled in is therefore used as it is
-written, with a warning. Those calls share one lock, which does not exclude a filled-in name.
-"""
+"""Base classes that acquire one lease, for locks, semaphores and read/write locks."""
 
 from __future__ import annotations
 
 import copy
-import datetime
 import functools
 import inspect
-import re
+import sys
 from collections.abc import Callable
-from decimal import Decimal
-from enum import Enum
-from pathlib import PurePath
-from typing import Any, Final, Self, TypeVar, cast
-from uuid import UUID
+from typing import Any, Self, TypeVar, cast
 
 from fencepost._core import validate
 from fencepost._core.aio import token
-from fencepost._core.keys import shorten
 from fencepost._core.port import Waiter, run_sync
-from fencepost._core.serialization.call_keys import (
-    KeyTemplate,
-    encode_without_addresses,
-    function_name,
-)
 from fencepost._core.validate import Duration
-from fencepost.errors import LockTimeout, Refused
+from fencepost.errors import LockTimeout
 from fencepost.lock.context import LockContext
 from fencepost.lock.lease.api import AsyncLease, Lease
+from fencepost.lock.lease.garbage import is_stream
 from fencepost.lock.lease.scope import Scope, is_statement, task_scope, thread_scope
 from fencepost.lock.manager import AsyncManager, L, Manager, OpenBlocks, SyncManager
+from fencepost.lock.names import name_template
 from fencepost.lock.options import MAX_FENCE, LeaseOptions
 from fencepost.lock.protocol import OVERTAKES, AcquireCleanup, AcquireRequest, LockTarget
 from fencepost.lock.services import Services
 from fencepost.lock.wrappers import AsyncCheck, SyncCheck
-from fencepost.observe import log
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
 F = TypeVar("F", bound=Callable[..., Any])
-_FIELD_START: Final = re.compile(r"\{\{|\{(\w+)")
-_SCALARS: Final = (str, int, float, UUID, Decimal, Enum, PurePath, datetime.date, datetime.time)
 
 
 class LockBase(Manager[L]):
@@ -96,6 +79,7 @@ class LockBase(Manager[L]):
             lease: Any = self._lease_class(
                 services.renewer, port, target, request, options.max_hold, grant, progress, scope
             )
+            lease.may_be_garbage = is_stream(sys._getframe().f_back)  # noqa: SLF001
             if retain and not is_statement(scope):
                 services.renewer.retain(lease, self._caller_scope())
             return cast("L", lease)
@@ -159,6 +143,7 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
 
         Raises:
             Refused: The function is a generator, or neither is nor wraps a coroutine function.
+                Or the name cannot be filled in, which only the call may show.
         """
         check = AsyncCheck(function)
         template = name_template(self.name, function)
@@ -168,8 +153,10 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
             async with self._renamed(template(args, kwargs)) if template else self:
                 result = function(*args, **kwargs)
                 if inspect.isawaitable(result):
-                    return await result
-                check.note_plain_result()
+                    result = await result
+                else:
+                    check.note_plain_result()
+                check.refuse_generator(result)
                 return result
 
         return cast("F", locked)
@@ -236,8 +223,8 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
         ``{parameter}`` fields in the name are filled in from the arguments of each call.
 
         Raises:
-            Refused: The function is a generator or a coroutine function. If another decorator
-                hides a coroutine function, the call raises the error before the body runs.
+            Refused: The function is a generator or a coroutine function. Or the name cannot be
+                filled in. If only the call shows that, it raises the error before the body runs.
         """
         check = SyncCheck(function)
         template = name_template(self.name, function)
@@ -250,59 +237,3 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
                 return result
 
         return cast("F", locked)
-
-
-class NameTemplate:
-    """The lock name of each call of one function."""
-
-    def __init__(self, name: str, function: Callable[..., Any]) -> None:
-        self._name = name
-        self._function = function
-        self._template = KeyTemplate(function, name, _encode)
-        self._warned = False
-
-    def __call__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        try:
-            name = self._template(*args, **kwargs)
-            shorten(name)
-        except (Refused, TypeError) as error:  # An inner decorator may supply missing arguments.
-            if not self._warned:
-                self._warned = True
-                _warn(self._name, self._function, error)
-            return self._name
-        return name
-
-
-def name_template(name: str, function: Callable[..., Any]) -> NameTemplate | None:
-    """Return the template in ``name``, or None if the name is the same for every call."""
-    if not any(_FIELD_START.findall(name)):
-        return None
-    try:
-        return NameTemplate(name, function)
-    except Refused as error:
-        _warn(name, function, error)
-        return None
-
-
-def _warn(name: str, function: Callable[..., Any], error: Exception) -> None:
-    log.warning(
-        "the lock name %r cannot be filled in, so calls of %s share one lock with that name, "
-        "which does not exclude the holder of a filled-in name: %s",
-        name,
-        function_name(function),
-        error,
-    )
-
-
-def _encode(value: object) -> str:
-    # Unlike a cache key, the name must match `client.lock(f"invoice:{number}")` elsewhere. If two
-    # arguments produce the same name, their calls merely wait for each other.
-    if value is None or isinstance(value, _SCALARS):
-        return f"{value}"
-    try:
-        return encode_without_addresses(value)
-    except Refused as error:
-        raise Refused(
-            f"a {type(value).__qualname__} cannot be part of a lock name; "
-            "make its primary key a parameter and name that, or build the name in a with block"
-        ) from error

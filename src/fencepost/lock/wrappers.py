@@ -11,8 +11,8 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any, Final
+from types import AsyncGeneratorType, GeneratorType
+from typing import Any
 
 from fencepost._core.layers import layers_of
 from fencepost._core.load_warnings import warn_after_load
@@ -20,19 +20,24 @@ from fencepost._core.serialization.call_keys import function_name
 from fencepost.errors import Refused
 from fencepost.observe import log
 
-_GENERATOR_ADVICE: Final = (
-    "so its body would run after the release; "
-    "use a with block inside it, and set max_hold if its caller may never close it"
-)
-
 
 class _Check:
     """The checks of one decorated function. It refuses a generator at once."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        if _is_generator(function):
+        if is_generator(function):
             raise _generator_error(function)
         self._function = function
+        self._layers = layers_of(function, undeclared=True)
+        self._wraps_generator = any(map(is_generator, self._layers))
+
+    def refuse_generator(self, result: object) -> None:
+        """Raise ``Refused`` if the result is the wrapped generator, or a context manager of it."""
+        if self._wraps_generator and (
+            isinstance(result, GeneratorType | AsyncGeneratorType)
+            or type(result).__module__ == "contextlib"
+        ):
+            raise _generator_error(self._function)
 
     def _warn_once(self, problem: str) -> None:
         _warn_once(function_name(self._function), problem)
@@ -50,7 +55,7 @@ class AsyncCheck(_Check):
         layers = layers_of(function)
         if any(map(inspect.iscoroutinefunction, layers)):
             return
-        if any(map(_is_generator, layers)):
+        if any(map(is_generator, layers)):
             raise _generator_error(function)
         raise Refused(
             f"{function!r} is not a coroutine function; if it returns a coroutine, put the lock "
@@ -78,38 +83,26 @@ class SyncCheck(_Check):
         super().__init__(function)
         if inspect.iscoroutinefunction(function):
             raise Refused(f"{function!r} is a coroutine function; use AsyncClient to decorate it")
-        layers = layers_of(function, undeclared=True)
-        self._wraps_async = any(map(inspect.iscoroutinefunction, layers))
-        self._wraps_generator = any(map(_is_generator, layers))
+        self._wraps_async = any(map(inspect.iscoroutinefunction, self._layers))
 
-    def check_result(self, result: object) -> None:
-        """Raise ``Refused`` if the result is the wrapped coroutine, and warn of other late work."""
-        if self._wraps_async and isinstance(result, Coroutine):
+    def check_result(self, result: Any) -> None:
+        """Raise ``Refused`` if the result is a body that has not run. Warn of a task that runs."""
+        if isinstance(result, Coroutine):
             result.close()
             raise Refused(
-                f"{function_name(self._function)} wraps a coroutine function, whose body would "
-                "run after the release; use AsyncClient to decorate it"
+                f"{function_name(self._function)} returned a coroutine, whose body would run "
+                "after the release; if the lock must cover it, use AsyncClient to decorate the "
+                "async def. Otherwise replace the decorator with a with block"
             )
-        if self._may_run_later(result):
+        self.refuse_generator(result)
+        if self._wraps_async and (
+            not result.done() if asyncio.isfuture(result) else inspect.isawaitable(result)
+        ):
             self._warn_once(
                 "returned an awaitable, which runs after the lock's release; if the lock must cover "
                 "it, await it in an `async with` block of AsyncClient's lock. Otherwise replace "
                 "the decorator with a `with` block, which does not warn"
             )
-        elif self._wraps_generator:
-            if isinstance(result, GeneratorType | AsyncGeneratorType):
-                self._warn_once(f"returned a generator, {_GENERATOR_ADVICE}")
-            elif type(result).__module__ == "contextlib":
-                self._warn_once(
-                    "returned a context manager, which is entered after the lock's release; "
-                    "acquire the lock in a block inside the function, around its yield"
-                )
-
-    def _may_run_later(self, result: Any) -> bool:
-        """Return whether the result is a coroutine, or the unfinished task of a wrapped one."""
-        if self._wraps_async:
-            return not result.done() if asyncio.isfuture(result) else inspect.isawaitable(result)
-        return type(result) is CoroutineType
 
 
 @functools.lru_cache(maxsize=1024)  # Each request may decorate its own closure.
@@ -117,9 +110,13 @@ def _warn_once(function: str, problem: str) -> None:
     warn_after_load("%s %s", function, problem, logger=log)
 
 
-def _is_generator(function: object) -> bool:
+def is_generator(function: object) -> bool:
+    """Return whether calling a function only creates a sync or async generator."""
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _generator_error(function: object) -> Refused:
-    return Refused(f"{function_name(function)} is a generator, {_GENERATOR_ADVICE}")
+    return Refused(
+        f"{function_name(function)} is a generator, so its body would run after the release; "
+        "acquire the lock in a with block inside it, around its yield"
+    )

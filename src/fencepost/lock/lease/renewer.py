@@ -7,7 +7,8 @@ renewals on another. Failed renewals are retried until the lease expires.
 
 A lease is renewed while the thread or task that acquired it lives, because code such as
 ``if lock.try_acquire():`` works under a lease that it does not keep. After that, the renewer refers to
-the lease weakly. A lease that was garbage collected is left to expire.
+the lease weakly. A lease that was garbage collected is left to expire. ``garbage`` ensures that a
+collection comes.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.services import Service, Stage
 from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
+from fencepost.lock.lease import garbage
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
 from fencepost.lock.protocol import RETRY, TOMBSTONE_TTL, AcquireCleanup, Renewal
@@ -225,7 +227,12 @@ class LeaseRenewer(Service):
 
     def _step(self) -> float | None:
         self._drop_ended()
-        self._send(self._due_leases(), self._due_cleanups())
+        due = self._due_leases()
+        self._send(due, self._due_cleanups())
+        suspicious = any(lease.may_be_garbage for lease in due)
+        del due  # The collector must not find this reference.
+        if suspicious:
+            garbage.collect_if_due()
         if self._sweeper is not None:
             self._sweeper.start_if_due()
         return self._schedule()
@@ -248,7 +255,8 @@ class LeaseRenewer(Service):
     def _drop_ended(self) -> None:
         now = clock()
         for attempt, entry in self._held.copy().items():
-            if entry.acquirer is not None and not entry.acquirer():
+            if entry.retained and entry.acquirer and not entry.acquirer():
+                entry.retained.may_be_garbage = True
                 entry.retained = entry.acquirer = None
             lease = entry.lease()
             if lease is None:

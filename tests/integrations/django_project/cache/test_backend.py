@@ -2,6 +2,7 @@
 
 import enum
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from decimal import Decimal
@@ -207,6 +208,14 @@ def test_lock_excludes_others_and_survives_clear(cache):
 def test_lost_lock_is_reported(cache, client):
     with pytest.raises(LockNotOwnedError), cache.lock("k"):
         client.lock("django::1:k").force_release()
+
+
+def test_discarded_lock_without_a_timeout_is_renewed(cache):
+    lock = cache.lock("k")
+    assert lock.acquire(blocking=False)
+    lease = weakref.ref(lock.lease)
+    del lock
+    assert lease().release()
 
 
 def test_discarded_lock_expires_although_its_thread_lives(cache):

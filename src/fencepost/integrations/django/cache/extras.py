@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fnmatch
-import math
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
@@ -149,7 +148,8 @@ class ExtraMethods(CacheBase):
         Args:
             key: The lock's name. It does not conflict with a cache entry of that name.
             version: Overrides the cache's ``VERSION``.
-            timeout: How long the lock outlives a holder that died or discarded it. None means 10 s.
+            timeout: How long the lock outlives a holder that died or discarded it. With None, a
+                discarded lock is held until its thread ends, and outlives its holder by 10 s.
             sleep: Ignored, because waiters are notified.
             blocking: Whether to wait for the lock.
             blocking_timeout: How long to wait. None waits without a limit.
@@ -163,7 +163,7 @@ class ExtraMethods(CacheBase):
         """
         name = f"django:{self.make_key(key, version)}"
         ttl = min(max(seconds(timeout or 10), 0.1), 86_400)  # A lease must be in this range.
-        lock = self._native.lock(name, ttl=ttl, max_hold=math.inf)
+        lock = self._native.lock(name, ttl=ttl)
         lock._client = self._options.guard.wrap(self._native)  # noqa: SLF001
         return CacheLock(lock, blocking, blocking_timeout, thread_local, timeout)
 

@@ -62,9 +62,9 @@ class CacheLock:
         wait = self._wait if blocking_timeout is None else blocking_timeout
         try:
             # A request may wait for the holder, but never for the server. Its thread outlives it,
-            # so a lock that the request has discarded must not be renewed.
+            # so a discarded lock must still expire after its timeout, if it has one.
             attempt = self._lock._acquire(  # noqa: SLF001
-                wait=wait if blocking else 0, retry_errors=False, retain=False
+                wait=wait if blocking else 0, retry_errors=False, retain=not self.timeout
             )
             self._holder.lease = run_sync(attempt)
         except LockTimeout:
