@@ -3,12 +3,18 @@
 import pytest
 
 from fencepost.integrations.django.likes import get_likes
+from fencepost.integrations.django.orm.like_models import UnfollowedQuerySet
 from integrations.django_project.forum.models import Member, Post
 
 SERVERS = ["postgres", "mariadb"]
 on_every_database = pytest.mark.parametrize("database_url", ["sqlite", *SERVERS], indirect=True)
 on_servers = pytest.mark.parametrize("database_url", SERVERS, indirect=True)
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+
+
+def unseen(model):
+    """Return a model's rows for writes that fencepost does not see, as it does not see raw SQL."""
+    return UnfollowedQuerySet(model)
 
 
 def liked_post(saved=(), pending=(), **fields):

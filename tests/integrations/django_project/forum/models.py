@@ -37,7 +37,7 @@ class Clap(models.Model):
 
 class Photo(models.Model):
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
-    hearts = models.IntegerField(default=0, db_column="heart_total")
+    hearts = LikeCountField(db_column="heart_total")
 
 
 class Heart(AbstractLike):

@@ -58,8 +58,7 @@ def test_deleted_user_does_not_block_other_likes(database):
 
 @pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 def test_system_check_explains_mistakes(database, configure):
-    [warning] = checks.run_checks()
-    assert (warning.id, str(warning.obj)) == ("fencepost.W001", "forum.Photo.hearts")
+    assert checks.run_checks() == []
     valid = settings.FENCEPOST
     for change, phrase in [
         ({"MODEL": "forum.Typo"}, "forum.Typo"),
@@ -75,7 +74,7 @@ def test_system_check_explains_mistakes(database, configure):
     assert "OUTBOX" in checks.run_checks()[0].msg
 
 
-def test_only_a_plain_count_field_is_overwritten(database):
+def test_saves_and_forms_keep_a_count_field(database):
     post, photo = Post.objects.create(), Photo.objects.create()
     get_likes("posts").like(post.pk, Member.objects.create().pk, durability="committed")
     get_likes("photos").like(photo.pk, "ann", durability="committed")
@@ -85,7 +84,7 @@ def test_only_a_plain_count_field_is_overwritten(database):
     form = modelform_factory(Post, exclude=["fans"])
     form({"title": "edited", "like_count": 9}, instance=post).save()
     post.refresh_from_db()
-    assert (post.title, post.like_count, Photo.objects.get().hearts) == ("edited", 1, 0)
+    assert (post.title, post.like_count, Photo.objects.get().hearts) == ("edited", 1, 1)
     post.pk = None
     post.save()
     assert Post.objects.get(pk=post.pk).like_count == 0

@@ -8,15 +8,13 @@ import pytest
 from django.conf import settings
 from django.core import checks
 from django.core.management import call_command
-from django.db import connection, connections, models
-from django.test.utils import isolate_apps
+from django.db import connection, connections
 from sqlalchemy import event
 
 from fencepost import Refused
-from fencepost.integrations.django.checks import check_settings, check_shared_counts
+from fencepost.integrations.django.checks import check_settings
 from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes import get_likes, store_of
-from fencepost.integrations.django.orm import like_settings
 from fencepost.likes.sql.checks import access, drift
 from integrations.django_project.like_site import on_every_database, on_sqlite
 from integrations.django_project.likes.test_reactions import OPTIONS, model, site, table_notes
@@ -117,11 +115,14 @@ def test_table_without_an_index_is_compared_only_while_it_is_small(site, declare
 
 
 @on_sqlite
-@pytest.mark.parametrize("keeps", [False, True])
-def test_advice_to_protect_a_count_field_names_keep_totals(site, declare, keeps):
-    declare(qa=UPVOTES | {"COUNT": "like_count", "KEEP_TOTALS": keeps})
-    (warning,) = check_settings()
-    assert ("KEEP_TOTALS" in warning.hint) != keeps
+def test_score_that_follows_from_low_counts_needs_no_erasing_repair(site, declare):
+    site.start("votes")
+    site.create(site.readers[0], 1)
+    site.create(site.readers[1], -1)
+    for score, erases in (1, False), (9, True):
+        model("Answer").objects.update(downs=0, score=score)
+        (note,) = drift_notes()
+        assert ("--erase" in note) == erases
 
 
 @on_sqlite
@@ -129,11 +130,11 @@ def test_entries_that_share_a_field_are_reported_and_not_told_to_repair(site, de
     site.start("votes")
     model("Answer").objects.update(ups=500)
     declare(stars=STARS | {"COUNT": "downs"}, votes=UPVOTES)
-    assert (check_shared_counts(), len(drift_notes())) == ([], 1)
+    assert (check_settings(), len(drift_notes())) == ([], 1)
     for other in STARS | {"COUNT": "ups"}, site.config:
         declare(stars=other, votes=UPVOTES)
         (note,) = [each for each in checks.run_checks() if each.id.startswith("fencepost")]
-        assert (note.id, note.level, str(note.obj)) == ("fencepost.I003", 20, "qa.Answer.ups")
+        assert (note.id, note.level, str(note.obj)) == ("fencepost.E005", 40, "qa.Answer.ups")
         assert "'stars' and 'votes'" in note.msg
         assert drift_notes() == []
 
@@ -142,25 +143,9 @@ def test_entries_that_share_a_field_are_reported_and_not_told_to_repair(site, de
 def test_entries_of_different_databases_share_no_field(site, declare, monkeypatch):
     monkeypatch.setitem(connections.settings, "other", connection.settings_dict)
     declare(one=UPVOTES, two=UPVOTES | {"DATABASE": "other"})
-    assert check_shared_counts() == []
+    assert check_settings() == []
     declare(one=UPVOTES, two=UPVOTES | {"DATABASE": "default"})
-    assert len(check_shared_counts()) == 1
-
-
-@on_sqlite
-def test_children_of_one_model_share_its_field_only_with_their_parent(site, declare, monkeypatch):
-    def define(name, base=models.Model, **fields):
-        return type(name, (base,), {"__module__": model("Answer").__module__, **fields})
-
-    with isolate_apps("integrations.django_project.qa") as registry:
-        content = define("Content", like_count=models.IntegerField())
-        for item in content, define("Article", content), define("Video", content):
-            key = models.ForeignKey(item, models.CASCADE)
-            define(f"{item.__name__}Like", item=key, user=models.IntegerField())
-    monkeypatch.setattr(like_settings, "apps", registry)
-    for names, notes in (("Article", "Video"), 0), (("Content", "Video"), 1):
-        declare(**{name: {"MODEL": f"qa.{name}Like", "ITEM": "item"} for name in names})
-        assert len(check_shared_counts()) == notes
+    assert len(check_settings()) == 1
 
 
 @on_sqlite

@@ -9,11 +9,12 @@ from django.conf import settings
 from django.core.management import call_command
 from sqlalchemy import event
 
-from fencepost.integrations.django.checks import check_shared_counts
+from fencepost import Refused
+from fencepost.integrations.django.checks import check_settings
 from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes import cache_of, store_of
 from fencepost.integrations.django.orm.like_settings import LikeSettings
-from integrations.django_project.like_site import on_every_database, on_sqlite
+from integrations.django_project.like_site import on_every_database, on_sqlite, unseen
 from integrations.django_project.likes.test_checks import drift_notes
 from integrations.django_project.likes.test_helper_store import in_a_test_case
 from integrations.django_project.likes.test_reactions import APPS, OPTIONS, SQLITE
@@ -33,7 +34,7 @@ def create(name, **fields):
 
 def insert_like(user, **item):
     """Insert a row as raw SQL would, without a recount."""
-    model("Like")._base_manager.bulk_create([model("Like")(user=user, **item)])
+    unseen(model("Like")).bulk_create([model("Like")(user=user, **item)])
 
 
 def set_counts(item, **counts):
@@ -45,7 +46,7 @@ def stored(*items, field="like_count"):
 
 
 def check_ids():
-    return [note.id.removeprefix("fencepost.") for note in check_shared_counts()]
+    return [note.id.removeprefix("fencepost.") for note in check_settings()]
 
 
 @pytest.fixture
@@ -134,7 +135,7 @@ def test_parent_repairs_only_the_rows_that_its_child_does_not_share(declare):
     set_counts(video, like_count=2)
     create("Like", user=2, by_slug=plain)
     assert stored(plain, video) == [1, 2]
-    assert (check_ids(), drift_notes()) == (["I003"], [])
+    assert (check_ids(), drift_notes()) == (["E005"], [])
     set_counts(plain, like_count=7)
     assert len(drift_notes()) == 1
     for store in reversed(STORES):
@@ -166,7 +167,7 @@ def test_proxies_share_a_count_and_only_their_cache_is_repaired(declare, trust_c
     cache_of("archived").like(item, 1, durability="committed")
     drafts.like(item, 2, durability="committed")
     drafts.preload([item])
-    assert (check_ids(), drift_notes()) == (["I003"], [])
+    assert (check_ids(), drift_notes()) == (["E005"], [])
     assert drafts.audit().differences == ()
     insert_like(3, draft_id=item.pk)
     set_counts(item, like_count=3)
@@ -218,7 +219,7 @@ def test_child_with_its_own_primary_key_is_reported_and_spares_its_siblings(decl
     set_counts(photo, like_count=3)
     insert_like(1, song=song)
     insert_like(1, song=aligned)
-    assert check_ids() == ["I004"]
+    assert check_ids() == ["E005"]
     cache_of("song").repair(erase=True)
     assert stored(photo, aligned) == [3, 1]
 
@@ -233,3 +234,13 @@ def test_only_inheritance_adds_a_statement(declare, name, added):
     event.listen(get_engine(), "before_cursor_execute", lambda *args: statements.append(args[2]))
     cache_of(name).repair()
     assert sum("media_content" in statement for statement in statements) == 2 + added
+
+
+@on_sqlite
+def test_item_of_another_content_type_is_refused(declare):
+    declare(generic=GENERIC, video={"COUNT": None})
+    clip, likes = create("Clip"), cache_of("generic")
+    for call in likes.like, likes.status, lambda item, user: likes.attach([item], user):
+        with pytest.raises(Refused, match=r'"ITEM_MODEL": "media.Clip"'):
+            call(clip, 1)
+    assert cache_of("video").like(clip, 1).count == 1  # A foreign key has no content type.

@@ -133,11 +133,3 @@ def test_system_check_reports_an_unusable_setting(site):
     assert "KEEP_TOTALS must be True or False" in check_settings()[0].msg
     site.declare("votes", KEEP_TOTALS=True, COUNTS=...)
     assert "COUNTS in Django" in check_settings()[0].msg
-
-
-@on_sqlite
-@pytest.mark.parametrize(("keeps", "advice"), [(True, "silence this check"), (False, "omit COUNT")])
-def test_own_view_is_not_told_to_omit_a_kept_total(site, keeps, advice):
-    site.declare("votes", KEEP_TOTALS=keeps, COUNTS={1: "like_count", -1: "downs"})
-    (warning,) = check_settings()
-    assert advice in warning.hint

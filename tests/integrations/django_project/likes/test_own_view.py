@@ -18,13 +18,13 @@ from fencepost.integrations.django.clients import get_client, get_guard
 from fencepost.integrations.django.likes import get_async_likes, get_likes, store_of
 from fencepost.likes import LikeStatus
 from fencepost.testing.django import FencepostTestMixin
-from integrations.django_project.like_site import on_every_database, on_sqlite
+from integrations.django_project.like_site import on_every_database, on_sqlite, unseen
 from integrations.own_view import OPTIONS, POSTS, USERS, shown
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
 
 COUNTED = {"MODEL": "legacy.Star", "ITEM": "recipe", "OPTIONS": OPTIONS}
-OWN_VIEW = COUNTED | {"COUNT": None}
+OWN_VIEW = COUNTED | {"COUNT": None, "ON_FLUSH": None}
 
 
 class Site:
@@ -129,8 +129,9 @@ def test_control_without_an_explicit_count_subtracts_a_deleted_user_twice(site):
         site.click(1, user)
     site.Person.objects.get(pk=1).delete()
     assert site.counters() == [1, 0]
-    (warning,) = checks.run_checks()
-    assert '"COUNT": None' in warning.hint
+    field, receivers = checks.run_checks()
+    assert '"COUNT": None' in field.hint
+    assert '"ON_FLUSH": None' in receivers.hint
 
 
 @on_sqlite
@@ -190,7 +191,7 @@ def test_test_case_sees_a_missing_invalidation_after_preload(site, preload):
                 with self.assertNumQueries(2 if preload is False else 0):
                     assert likes.status(1, 1).liked
             with self.captureOnCommitCallbacks(execute=True):
-                site.Star.objects.update(user=2)
+                unseen(site.Star).update(user=2)
                 transaction.on_commit(lambda: likes.invalidate(1))
                 assert likes.status(1, 1).liked == (preload is not False)
             assert not likes.status(1, 1).liked
@@ -202,7 +203,7 @@ def test_test_case_sees_a_missing_invalidation_after_preload(site, preload):
         async def test_async(self):
             likes = get_async_likes("stars")
             assert await likes.preload([1]) == 1
-            await site.Star.objects.aupdate(user=2)
+            await unseen(site.Star).aupdate(user=2)
             assert (await likes.status(1, 1)).liked
 
     cases = [Case(), Case("test_async"), Case()]

@@ -511,8 +511,8 @@ def test_command_lists_and_replays_dead_letters(site):
         ({"COUNTS": ..., "SCORE": "ups", "KINDS": None, "WEIGHTS": {2: -1}}, "E001", "be negative"),
         ({"WEIGHTS": {1: "1"}}, "E001", "WEIGHTS must be a dict"),
         ({"WEIGHTS": {"up": 1}}, "E001", "kind must be int"),
-        ({"SCORE": "like_count"}, "W001", "ScoreField"),
-        ({"COUNTS": {1: "like_count"}}, "W001", "LikeCountField"),
+        ({"SCORE": "like_count"}, "E004", "ScoreField"),
+        ({"COUNTS": {1: "like_count"}}, "E004", "LikeCountField"),
     ],
 )
 def test_system_check_names_a_mistake(site, changes, code, text):

@@ -8,6 +8,7 @@ from django.conf import settings
 from django.core.management import call_command
 from django.db import connections
 
+from fencepost import Refused
 from fencepost.integrations.django.checks import check_settings
 from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes import get_async_likes, get_likes
@@ -17,7 +18,7 @@ from integrations.django_project.like_site import on_sqlite
 pytestmark = on_sqlite
 ALIASES = ("default", "acme")
 POSTS = {"MODEL": "forum.Post_fans", "ITEM": "post", "USER": "member"}
-WARNING = "in database 'default', but a router names 'acme'"
+REFUSAL = "belongs to database 'default', but the likes of this call belong in 'acme'"
 tenant = ContextVar("tenant", default="default")
 
 
@@ -55,30 +56,45 @@ def saved():
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize(
-    ("current", "named", "warnings"),
-    [("acme", None, 1), ("acme", "default", 0), ("default", None, 0), (None, None, 0)],
-)
-def test_write_for_another_database_warns_once(set_up, caplog, is_async, current, named, warnings):
-    set_up({"posts": {**POSTS, "DATABASE": named}})
-    like = async_to_sync(get_async_likes("posts").like) if is_async else get_likes("posts").like
-    tenant.set(current)
-    for member in (1, 2):
-        like(1, member, durability="committed")
+def test_calls_of_another_tenant_are_refused(set_up, is_async):
+    set_up({"posts": POSTS})
+    tenant.set("acme")  # Even the first request does not choose the entry's database.
+    likes = (get_async_likes if is_async else get_likes)("posts")
+
+    def call(name, *args, **kwargs):
+        method = getattr(likes, name)
+        return (async_to_sync(method) if is_async else method)(*args, **kwargs)
+
+    post = Post.objects.get()
+    for arguments in [
+        ("like", 1, 1),
+        ("status", post),
+        ("likers", 1),
+        ("liked_by", 1),
+        ("attach", [post], None),
+        ("forget_user", 1),
+        ("forget_item", 1),
+    ]:
+        with pytest.raises(Refused, match=REFUSAL):
+            call(*arguments)
+    for current, member in ("default", 1), (None, 2):
+        tenant.set(current)
+        call("like", 1, member, durability="committed")
     assert saved() == [[1, 2], []]
-    assert caplog.text.count(WARNING) == warnings
 
 
-@pytest.mark.parametrize("named", [None, "default"])
-def test_getting_the_cache_for_another_database_warns_once(set_up, caplog, named):
-    set_up({"posts": {**POSTS, "DATABASE": named}})
-    for alias in ALIASES * 2:
-        tenant.set(alias)
-        get_likes("posts")
-    assert caplog.text.count("a router now names 'acme'") == (named is None)
+def test_named_database_takes_ids_in_any_request_but_only_its_own_items(set_up):
+    set_up({alias: {**POSTS, "DATABASE": alias} for alias in ALIASES})
+    own, other = (Post.objects.using(alias).get() for alias in ALIASES)
+    for current, item, member in ("acme", 1, 1), ("acme", own, 2), ("default", own, 2):
+        tenant.set(current)
+        get_likes("default").like(item, member, durability="committed")
+        with pytest.raises(Refused, match=REFUSAL):
+            get_likes("default").like(other, 1)
+    assert saved() == [[1, 2], []]
 
 
-def test_entry_per_database_keeps_tenants_apart(set_up, caplog):
+def test_entry_per_database_keeps_tenants_apart(set_up):
     set_up({alias: {**POSTS, "DATABASE": alias} for alias in ALIASES})
     for member, alias in enumerate(ALIASES, 1):
         get_likes(alias).like(1, member, durability="committed")
@@ -97,7 +113,6 @@ def test_entry_per_database_keeps_tenants_apart(set_up, caplog):
     Post.objects.get().fans.add(2)
     assert counts() == [2, 0]
     assert saved() == [[1, 2], []]
-    assert "router" not in caplog.text
 
 
 def test_unknown_database_fails_the_system_check(database, configure):
@@ -106,24 +121,10 @@ def test_unknown_database_fails_the_system_check(database, configure):
     assert error.msg == "DATABASE must be an alias in DATABASES, got 'typo'"
 
 
-def test_log_filter_runs_after_a_load_and_may_get_the_cache(set_up, client, caplog, monkeypatch):
-    set_up({"posts": POSTS})
-    likes = get_likes("posts")
-    tenant.set("acme")
-    monkeypatch.setattr(caplog.handler, "filters", [lambda record: bool(get_likes("posts"))])
-
-    def load():
-        likes.like(1, 1, durability="committed")
-        return caplog.text.count("a router")
-
-    assert client.cache("pages").get("home", load) == 0
-    assert caplog.text.count(WARNING) == caplog.text.count("a router now names") == 1
-
-
-@pytest.mark.parametrize("answer", ["", "acme"])
-def test_item_from_a_replica_warns_only_if_a_router_answers(set_up, caplog, answer):
-    set_up({"posts": POSTS})
-    likes = get_likes("posts")
+@pytest.mark.parametrize("answer", ["", "default"])
+@pytest.mark.parametrize("named", [None, "default"])
+def test_item_from_a_replica_is_accepted(set_up, answer, named):
+    set_up({"posts": {**POSTS, "DATABASE": named}})
     tenant.set(answer)
-    likes.like(Post.objects.using("acme").get(), 1, durability="committed")
-    assert caplog.text.count(WARNING) == bool(answer)
+    get_likes("posts").like(Post.objects.using("acme").get(), 1, durability="committed")
+    assert saved() == [[1], []]

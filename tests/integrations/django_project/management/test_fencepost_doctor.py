@@ -15,7 +15,7 @@ from django.db import connection, transaction
 from fencepost._core.keys import lock_keys
 from fencepost.cli import main
 from fencepost.integrations.django import get_client, outbox
-from fencepost.sql import gate  # noqa: F401  # The first call would add its table after migrate.
+from fencepost.sql import gate
 from support.servers.valkey import ServerProcess
 
 CACHE = "fencepost.integrations.django.FencepostCache"
@@ -52,6 +52,15 @@ def test_undelivered_rows_fail_only_a_monitor():
     levels = [each["level"] for each in json.loads(text)["findings"] if each["check"] == "stuck"]
     assert (passed, levels) == (False, ["warning"])
     assert "The table missing does not exist" in doctor("--table", "missing")[0]
+
+
+@pytest.mark.usefixtures("database")
+def test_gate_that_an_earlier_call_has_imported_is_not_missing():
+    with connection.cursor() as cursor:
+        for table in gate.saved.name, "fencepost_version_gate":
+            cursor.execute(f"DROP TABLE {table}")
+    text, passed = doctor()
+    assert passed, text
 
 
 def test_feature_that_was_added_without_migrate_is_a_danger(

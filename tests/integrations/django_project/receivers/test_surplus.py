@@ -20,7 +20,7 @@ from django.utils import timezone
 from fencepost.integrations.django.likes import cache_of, get_likes, store_of
 from fencepost.integrations.django.orm.like_kinds import ModelKinds
 from fencepost.integrations.django.orm.like_models import LikeModels
-from fencepost.integrations.django.receivers import surplus
+from fencepost.integrations.django.receivers import fixtures, surplus
 from integrations.django_project.forum.models import Member, Post
 from integrations.django_project.like_site import (
     counts,
@@ -99,22 +99,21 @@ class Answers:
         yield "delete of a queryset"
         self.voters.clear()
         yield "clear"
-        if self.field == "value":
-            yield from self._bulk_edits()
+        yield from self._bulk_edits()
         self.add(bob)
         yield "second create"
 
     def _bulk_edits(self):
         rows, first, second = self.rows, self.first, self.second
-        rows.bulk_create(rows.model(answer=first, user=each, value=1) for each in self.site.readers)
+        rows.bulk_create(rows.model(answer=first, user=n, **self.up) for n in self.site.readers)
         yield "bulk_create"
-        rows.filter(user=self.site.readers[0]).update(value=-1)
+        rows.filter(user=self.site.readers[0]).update(**self.down)
         yield "update of the kind"
         first_id = model("Answer").objects.filter(pk=first.pk).values("pk")
         for target in second, F("answer") - 1, str(second.pk), Subquery(first_id):
             rows.update(**{"answer_id" if isinstance(target, str) else "answer": target})
             yield f"update to {target}"
-        row = rows.filter(value=1).first()
+        row = rows.filter(**self.up).first()
         row.answer = second
         rows.bulk_update([row], ["answer"])
         yield "bulk_update"
@@ -473,7 +472,7 @@ def test_dump_keeps_a_starting_score_that_equals_its_first_vote(
 ):
     _, _, (ann, bob, _) = site.start("votes", COUNT=..., COUNTS=..., OPTIONS=OPTIONS)
     if not remembers:
-        monkeypatch.setattr(surplus, "_stated_scores", lambda schema: {})
+        monkeypatch.setattr(fixtures, "_stated_scores", lambda schema: {})
     model("Answer").objects.update(score=1)
     rows = [site.create(ann, 1), site.create(bob, -1)]
     reload(tmp_path, [model("Answer").objects.get(), *rows])
@@ -539,7 +538,23 @@ def test_dump_of_a_many_to_many_field_keeps_its_count(tmp_path, imported):
 @on_sqlite
 @pytest.mark.usefixtures("database")
 def test_control_rows_of_a_dump_count_twice_as_ordinary_edits(tmp_path, monkeypatch):
-    monkeypatch.setattr(surplus, "_after_fixture_rows", lambda schema, before: before)
+    monkeypatch.setattr(fixtures, "surplus_after_rows", lambda schema, before: before)
     post = liked_post(members(2))
     reload(tmp_path, [Post.objects.get()])
     assert counts(post) == (4, 4, 2)
+
+
+@on_every_database
+@pytest.mark.parametrize("forgets", [False, True])
+def test_user_leaves_a_score_that_fits_counts_below_their_rows(site, forgets):
+    answers = Answers(site, "votes")
+    for user in site.readers:
+        answers.add(user)
+    model("Answer").objects.update(ups=0, downs=0, total=0, score=0)
+    with transaction.atomic():
+        if forgets:
+            answers.first.save()  # The caller's lock keeps the removal in its transaction.
+            cache_of("qa").forget_user(site.readers[0])
+        else:
+            site.readers[0].delete()
+        assert answers.totals()[0] == (2, 0, 2, 2)

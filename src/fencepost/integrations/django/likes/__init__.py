@@ -11,13 +11,12 @@ from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
 
-from fencepost._core.load_warnings import warn_after_load
 from fencepost.integrations.django.clients import get_async_client, get_client, get_guard
 from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes.api import AsyncModelLikes, ModelLikes
 from fencepost.integrations.django.likes.reactions import AsyncModelReactions, ModelReactions
 from fencepost.integrations.django.likes.store import ModelStore
-from fencepost.integrations.django.orm.like_models import LikeModels
+from fencepost.integrations.django.orm.like_models import LikeModels, watched_schemas
 from fencepost.integrations.django.orm.like_settings import database_of, has_kinds
 from fencepost.likes import LikeOptions
 
@@ -33,7 +32,6 @@ __all__ = [
 ]
 
 _instances: Final[dict[object, Any]] = {}
-_aliases: Final[dict[object, set[str]]] = {}
 
 
 def get_likes(name: str) -> ModelLikes:
@@ -71,33 +69,18 @@ def store_of(name: str) -> ModelStore:
 
 
 def _instance(api: Any, client: Any, name: str) -> Any:
-    identity = (api, client, name, get_engine(database_of(name)))
+    # A router's answer can change with each request, but the cache's keys belong to one database.
+    using = next((each.using for each in watched_schemas if each.name == name), None)
+    identity = (api, client, name, get_engine(using or database_of(name)))
     if identity not in _instances:
         if has_kinds(name) != (api in (ModelReactions, AsyncModelReactions)):
             has, right = ("a", "reactions") if has_kinds(name) else ("no", "likes")
             raise ImproperlyConfigured(
                 f"FENCEPOST['LIKES'][{name!r}] has {has} KIND; use get_{right}() or get_async_{right}()"
             )
-        store = store_of(name)
-        _warn_of_second_database(client, store.schema)
+        store = ModelStore(LikeModels(name, using))
         options = LikeOptions(**store.schema.config.get("OPTIONS", {}))
         likes = api(get_guard().wrap(client), name, store=store, options=options)
         client.components.add(likes)
         _instances.setdefault(identity, likes)
     return _instances[identity]
-
-
-def _warn_of_second_database(client: object, schema: LikeModels) -> None:
-    """Warn once if views get one entry's cache for each tenant. Those caches share their keys."""
-    aliases = _aliases.setdefault((client, schema.name), set())
-    earlier = aliases.copy()
-    aliases.add(schema.using)
-    if len(earlier) == 1 and schema.using not in earlier:
-        warn_after_load(
-            "like cache %r belongs to database %r, but a router now names %r, so their likes can "
-            "get mixed; set DATABASE in this entry of FENCEPOST['LIKES'], and give each other "
-            "database its own entry",
-            schema.name,
-            min(earlier),
-            schema.using,
-        )

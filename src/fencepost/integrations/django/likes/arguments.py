@@ -1,5 +1,8 @@
 """Converts the model instances among a call's arguments to the ids that like rows hold."""
 
+# Django documents Model._meta and Model._state as public API.
+# ruff: noqa: SLF001
+
 from __future__ import annotations
 
 import contextlib
@@ -11,7 +14,6 @@ from django.core.paginator import Page
 from django.db import models, router
 from django.utils.functional import LazyObject
 
-from fencepost._core.load_warnings import warn_after_load
 from fencepost.errors import Refused
 from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.likes.store import Id
@@ -30,44 +32,50 @@ class Arguments:
 
     def __init__(self, schema: LikeModels) -> None:
         self._schema = schema
-        self._asks_routers = bool(router.routers) and schema.config.get("DATABASE") is None
+        self._names_database = schema.config.get("DATABASE") is not None
 
     def check_database(self, item: object = None) -> None:
-        """Warn once if a router would send the caller's write to another alias.
-
-        The write is not refused, because two aliases can name one database.
-        """
-        if not self._asks_routers:
-            return
+        """Reject a call whose likes belong in another database than the cache's."""
         schema = self._schema
-        alias = schema.using
-        with contextlib.suppress(Exception):  # A router may need a request, or a sync caller.
-            hints = {"instance": item} if isinstance(item, models.Model) else {}
-            # If no router answers, Django's own method names the replica that the item came from.
-            routers = (each for each in router.routers if hasattr(each, "db_for_write"))
-            answers = (each.db_for_write(schema.model, **hints) for each in routers)
-            alias = next(filter(None, answers), alias)
+        source = item._state.db if isinstance(item, models.Model) else None
+        if self._names_database and source in (None, schema.using):
+            return  # A script uses a tenant's entry outside that tenant's requests.
+        alias = source if source in schema.other_databases else self._routed(item)
         if alias != schema.using:
-            self._asks_routers = False
-            warn_after_load(
-                "like cache %r saves every change in database %r, but a router names %r for this "
-                "one; set DATABASE in this entry of FENCEPOST['LIKES'], and give each other "
-                "database its own entry",
-                schema.name,
-                schema.using,
-                alias,
+            raise Refused(
+                f"like cache {schema.name!r} belongs to database {schema.using!r}, but the likes of "
+                f"this call belong in {alias!r}. Give each database its own entry of "
+                "FENCEPOST['LIKES'], set DATABASE in each, and use the entry of the item's database"
             )
 
-    def item_to_change(self, item: Any) -> Any:
-        """Return the id of an item whose likes the caller is about to change."""
-        self.check_database(item)
-        return self.item(item)
+    def _routed(self, item: object) -> str:
+        """Ask the routers. Without an answer, Django's own method would name an item's replica."""
+        for each in router.routers:
+            hints = {"instance": item} if isinstance(item, models.Model) else {}
+            with contextlib.suppress(Exception):  # A router may need a request, or lack the method.
+                if alias := each.db_for_write(self._schema.model, **hints):
+                    return str(alias)
+        return self._schema.using
 
     def item(self, item: Any) -> Any:
         """Return an item's id."""
-        if not isinstance(item, models.Model):
-            return item
-        return _saved(item, id_of(self._schema.item_model, self._schema.target, item))
+        if isinstance(item, models.Model):
+            return _saved(item, self.id_of_item(item))
+        self.check_database()
+        return item
+
+    def id_of_item(self, item: Any) -> Any:
+        """Return the id of a model instance, or None if it is unsaved."""
+        schema = self._schema
+        key = id_of(schema.item_model, schema.target, item)
+        model = item._meta.model if schema.types_proxies else item._meta.concrete_model
+        if schema.content_type is not None and model is not schema.item_class:
+            raise Refused(
+                f"{model.__name__} has its own content type, so give it an entry of "
+                f'FENCEPOST[\'LIKES\'] with "ITEM_MODEL": "{model._meta.label}"'
+            )
+        self.check_database(item)
+        return key
 
     def items(self, items: Iterable[T]) -> list[tuple[T, Any]]:
         """Return each item with its id."""
@@ -75,6 +83,7 @@ class Arguments:
 
     def viewer(self, user: Any) -> Any:
         """Return a user's id, or None for an anonymous or unsaved user."""
+        self.check_database()
         field = self._schema.user
         if not isinstance(user, models.Model):
             return None if getattr(user, "is_anonymous", False) else user
@@ -108,7 +117,7 @@ def by_argument(items: list[tuple[T, Any]], results: Mapping[Any, R]) -> dict[T,
 
 def id_of(model: Any, target: Any, instance: Any) -> Any:
     """Return the field ``target`` of an instance, which must belong to ``model``."""
-    model = model._meta.concrete_model  # noqa: SLF001
+    model = model._meta.concrete_model
     if not isinstance(instance, model):
         raise Refused(f"expected a {model.__name__}, got {instance.__class__.__name__}")
     return getattr(instance, target.attname)

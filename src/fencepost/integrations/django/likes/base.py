@@ -17,7 +17,6 @@ from fencepost.integrations.django.likes.arguments import (
     Arguments,
     Item,
     User,
-    id_of,
     resolve,
 )
 from fencepost.integrations.django.likes.atomic import AtomicBlock
@@ -116,7 +115,7 @@ class ModelCache(SyncLikesBase):
             remove: A function that deletes the item and its like rows instead.
         """
         store = self._store
-        item = store.item_id(store.item_key(self._ids.item_to_change(item)))
+        item = store.item_id(store.item_key(self._ids.item(item)))
         if not store.in_transaction():
             super().forget_item(item, remove)
             return
@@ -127,7 +126,6 @@ class ModelCache(SyncLikesBase):
         """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
         store = self._store
         schema = store.schema
-        self._ids.check_database()
         user = store.user_id(store.user_key(self._ids.user(user)))
         if not store.in_transaction():
             return super().forget_user(user)
@@ -189,12 +187,11 @@ class AsyncModelCache(AsyncLikesBase):
 
     async def forget_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
         """Delete an item's likes, and then delete the item as ``Model.delete()`` or ``remove`` does."""
-        await super().forget_item(self._ids.item_to_change(item), remove)
+        await super().forget_item(self._ids.item(item), remove)
 
     async def forget_user(self, user: User) -> int:
         """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
         user_id = await resolve(self._ids.user, user)
-        self._ids.check_database()
         return await super().forget_user(user_id)
 
     async def _attach(
@@ -230,9 +227,10 @@ class _Page:
                 f"to_attr={to_attr!r} is already an attribute of the model; choose another"
             )
         self._objects, self._to_attr = list(objects), to_attr
-        self._ids = [id_of(schema.item_model, schema.target, each) for each in self._objects]
+        arguments = Arguments(schema)
+        self._ids = [*map(arguments.id_of_item, self._objects)]
         self.items = [each for each in self._ids if each is not None]
-        user = Arguments(schema).viewer(user)
+        user = arguments.viewer(user)
         self.user = None if user is None else store.user_id(store.user_key(user))
 
     def attach(self, statuses: Mapping[Any, object]) -> list[Any]:

@@ -63,9 +63,7 @@ class ModelReactions(ModelCache, Reactions):
         """Set a user's reaction to an item. It replaces the earlier one, unless ``MULTIPLE`` is set."""
         ids = self._ids
         user_id = ids.user(user)
-        return super().react(
-            ids.item_to_change(item), user_id, ids.kind(kind), durability=durability
-        )
+        return super().react(ids.item(item), user_id, ids.kind(kind), durability=durability)
 
     def unreact(
         self,
@@ -78,9 +76,7 @@ class ModelReactions(ModelCache, Reactions):
         """Remove a user's reaction of this kind from an item. Without a kind, remove all."""
         ids = self._ids
         user_id = ids.user(user)
-        return super().unreact(
-            ids.item_to_change(item), user_id, ids.kind(kind), durability=durability
-        )
+        return super().unreact(ids.item(item), user_id, ids.kind(kind), durability=durability)
 
     def status(self, item: Item, user: User | None = None) -> ReactionStatus:
         """Return an item's counts and the reactions of ``user``, who may be anonymous."""
@@ -146,9 +142,7 @@ class AsyncModelReactions(AsyncModelCache, AsyncReactions):
         """Set a user's reaction to an item. It replaces the earlier one, unless ``MULTIPLE`` is set."""
         ids = self._ids
         user_id = await resolve(ids.user, user)
-        return await super().react(
-            ids.item_to_change(item), user_id, ids.kind(kind), durability=durability
-        )
+        return await super().react(ids.item(item), user_id, ids.kind(kind), durability=durability)
 
     async def unreact(
         self,
@@ -161,9 +155,7 @@ class AsyncModelReactions(AsyncModelCache, AsyncReactions):
         """Remove a user's reaction of this kind from an item. Without a kind, remove all."""
         ids = self._ids
         user_id = await resolve(ids.user, user)
-        return await super().unreact(
-            ids.item_to_change(item), user_id, ids.kind(kind), durability=durability
-        )
+        return await super().unreact(ids.item(item), user_id, ids.kind(kind), durability=durability)
 
     async def status(self, item: Item, user: User | None = None) -> ReactionStatus:
         """Return an item's counts and the reactions of ``user``, who may be anonymous."""

@@ -9,6 +9,8 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 from django.db import models
 
+from fencepost._core.surplus import SurplusRule
+
 KIND_SETTINGS: Final = ("KIND", "KINDS", "MULTIPLE", "COUNTS", "SCORE", "WEIGHTS")
 _TYPES: Final = (models.IntegerField, models.CharField, models.TextField, models.BooleanField)
 
@@ -78,15 +80,11 @@ class ModelKinds:
 
     def weight_of(self, field: Any) -> int:
         """Return what 1 in a count field adds to the score, or 0 if its kinds do not agree on that."""
-        if self.score is None:
-            return 0
         kinds = [self.stored(kind) for kind, its_field in self.counts.items() if its_field is field]
         if self.weights is None:
-            found = set(map(int, kinds))
-        else:
-            weights = {self.stored(kind): weight for kind, weight in self.weights.items()}
-            found = {int(weights.get(kind, 0)) for kind in kinds}
-        return found.pop() if len(found) == 1 else 0
+            return SurplusRule.weight(map(int, kinds))
+        weights = {self.stored(kind): weight for kind, weight in self.weights.items()}
+        return SurplusRule.weight(int(weights.get(kind, 0)) for kind in kinds)
 
     def _choices(self) -> list[Any]:
         values = [self.stored(value) for value, _ in self.field.flatchoices if value != ""]

@@ -2,6 +2,6 @@
 
 ``like_signals`` connects the receivers. ``deletion_batches`` gives them all objects of a deletion at
 once, and ``third_keys`` handles a cascade through a key that is neither the item nor the user.
-``like_writes`` finds the items of a write of like rows, for them and for ``LikeQuerySet``, and
-``surplus`` moves those items' totals.
+``like_writes`` finds the items of a write of like rows, for them and for querysets. ``surplus`` moves
+those items' totals, and ``fixtures`` has its rules for ``loaddata``.
 """

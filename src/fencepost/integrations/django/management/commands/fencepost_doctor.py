@@ -145,7 +145,8 @@ def _check_databases(
             for table in tables
             if len(needed) == 1 or table not in homes or router.db_for_write(homes[table]) == alias
         ]
-        names = [each.name for each in schemas]
+        # No setting asks for the gate. Importing it adds it to the list, and the doctor does that.
+        names = [each.name for each in schemas if each.name != "gate"]
         found = check_database(
             get_engine(alias), own, client, names, max_late=max_late, can_deliver=can_deliver
         )
