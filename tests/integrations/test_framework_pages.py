@@ -255,9 +255,10 @@ class DjangoSite(Site):
         self.append("mysite/wsgi.py", "from blog.views import likes\nlikes.check()\n")
 
     def forget_invalidation(self):
-        unseen = "models.QuerySet(Like).bulk_create([Like(post=post, user=request.user)]), True"
+        module = "fencepost.integrations.django.orm.like_models"
+        unseen = "UnfollowedQuerySet(Like).bulk_create([Like(post=post, user=request.user)]), True"
         self.substitute("blog/views.py", r"Like.objects.get_or_create.*?\)", unseen)
-        self.append("blog/views.py", "from django.db import models\n")
+        self.append("blog/views.py", f"from {module} import UnfollowedQuerySet\n")
 
     def use_own_view(self):
         self.append("mysite/settings.py", self.fragment("Your own setup"))

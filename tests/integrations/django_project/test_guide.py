@@ -58,12 +58,13 @@ from django.test import Client
 from blog.views import likes
 call_command("makemigrations", "blog")
 call_command("migrate")
-post = Post.objects.create(like_count=1)
+post = Post.objects.create()
 Like.objects.create(post=post, user=User.objects.create(username="bob"))
 browser = Client(SERVER_NAME="localhost")
 browser.force_login(User.objects.create(username="ann"))
 assert "♥ 2" in browser.post(f"/{post.pk}/like", {"like": ""}, follow=True).text
 likes.drain()
+post.save()  # Its count is outdated.
 """
 VOTE_TEST = """
 import re

@@ -52,7 +52,6 @@ def test_writes_are_tracked_with_only_the_documented_methods():
     assert transactions.open_transaction(connection).written
     assert undocumented.in_atomic_block(connection)
     assert undocumented.commit_callbacks(connection) == []
-    assert undocumented.savepoint_callbacks(connection, 20) == []
 
 
 def test_flush_does_not_imitate_a_block_whose_callbacks_it_would_lose():

@@ -7,7 +7,7 @@ import pytest
 from django.db import Error, connection, transaction
 from django.utils import translation
 
-from fencepost._core.django import atomic
+from fencepost._transactions import django as atomic
 from fencepost.integrations.django.likes import get_likes
 from integrations.django_project.forum.models import Heart, Photo
 from integrations.django_project.like_site import on_servers

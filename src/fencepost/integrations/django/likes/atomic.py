@@ -10,8 +10,8 @@ from typing import Any, Final
 from django.db.models import Case, Count, Exists, F, Q, Value, When
 
 from fencepost._core.iterables import batches, grouped
-from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.likes.store import ModelStore
+from fencepost.integrations.django.orm import like_deletions
 from fencepost.integrations.django.orm.like_kinds import ModelKinds
 from fencepost.likes.base import require_kinds
 from fencepost.likes.pending import StateChange, Tally, after, count_after
@@ -123,10 +123,10 @@ class AtomicBlock:
         )
 
     def on_commit(self, callback: Callable[[], None]) -> None:
-        self._schema.connection.on_commit(callback)
+        like_deletions.on_commit(self._schema.connection, callback)
 
     def callbacks(self) -> list[Callable[[], None]]:
-        return undocumented.commit_callbacks(self._schema.connection)
+        return like_deletions.callbacks(self._schema.connection)
 
 
 def _stored_id(field: Any, value: Any) -> Any:

@@ -8,7 +8,6 @@ from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 from asgiref.sync import sync_to_async
-from django.db import transaction
 
 from fencepost._context import SyncContext
 from fencepost._core.port import run_sync
@@ -137,7 +136,7 @@ class ModelCache(SyncLikesBase):
         schema.remove(like_deletions.rows_to_forget(schema, user))
         like_deletions.after_commit(schema, partial(submit_deletions, self), changed=saved)
         finish = _FinishForgetting(schema.model, partial(super().forget_user, user))
-        transaction.on_commit(finish, schema.using)
+        self.caller.on_commit(finish)
         return removed
 
     def _attach(

@@ -48,6 +48,7 @@ def transact(engine: Engine, work: transactions.Work[T]) -> T:
     finally:
         for transaction in imitated:
             transaction.end(committed=transaction.on_commit in callbacks)
+    callbacks += [each.raise_failure for each in imitated if each.failure]
     if callbacks:
         atomic.outside_transactions(partial(_run_callbacks, callbacks))
     return result
