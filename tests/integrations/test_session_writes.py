@@ -1,4 +1,4 @@
-"""Write-through and write-around whose save leaves an SQLAlchemy transaction open."""
+"""Writes and invalidations inside an open transaction of SQLAlchemy."""
 
 import asyncio
 import contextvars
@@ -6,16 +6,17 @@ import gc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sqlalchemy import create_engine, delete, event, insert, text, update
+from sqlalchemy import create_engine, event, text, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from fencepost import AsyncClient
+from fencepost import _transactions as transactions
+from fencepost._transactions import sqlalchemy as adapter
 from fencepost.cache import Loaded
-from fencepost.cache.engine import provisional_sessions, writes
-from fencepost.cache.views.sessions import sqlalchemy as views
-from fencepost.cache.views.sessions.state import by_connection
+from fencepost.cache.engine import groups, writes
+from support.until import until_sync
 
 
 class Base(DeclarativeBase):
@@ -42,7 +43,6 @@ SAVES = {
     "unflushed": set_price,
     "after a commit": lambda session: (session.commit(), set_price(session)),
 }
-UNFLUSHED = (SAVES["unflushed"], SAVES["after a commit"])
 
 
 def create_shop(url):
@@ -89,172 +89,10 @@ def write_revision(cache, save):
 @pytest.mark.parametrize("end", ["commit", "rollback", "close"])
 @pytest.mark.parametrize("save", SAVES)
 def test_cache_agrees_with_the_database_after_the_transaction(cache, engine, session, save, end):
-    assert cache.write_through(1, 59, lambda _: SAVES[save](session)).published
+    assert cache.write_through(1, 59, lambda _: SAVES[save](session)).reason == "uncommitted"
+    assert cache.get(1, lambda: stored(engine)) == 49
     getattr(session, end)()
     assert cache.get(1, lambda: stored(engine)) == (59 if end == "commit" else 49)
-
-
-@pytest.mark.parametrize("save", SAVES)
-def test_commit_keeps_the_entry_of_a_save_that_has_flushed(cache, session, save):
-    cache.write_through(1, 59, lambda _: SAVES[save](session))
-    session.commit()
-    assert cache.get(1, lambda: "miss") == ("miss" if SAVES[save] in UNFLUSHED else 59)
-
-
-@pytest.mark.parametrize("drop", [Session.refresh, Session.expire, Session.expunge])
-def test_change_that_the_session_drops_before_its_commit(cache, session, drop):
-    product = session.get(Product, 1)
-    cache.write_through(1, 59, lambda price: setattr(product, "price", price))
-    drop(session, product)
-    session.commit()
-    assert cache.peek(1) is None
-
-
-@pytest.mark.parametrize(("end", "expected"), [("commit", 59), ("rollback", "miss")])
-@pytest.mark.parametrize("owner", ["session", "connection"])
-def test_entry_needs_the_savepoints_around_its_write(cache, session, owner, end, expected):
-    session.execute(update(Product).filter_by(id=2).values(price=1))
-    with session.begin_nested():
-        nested = (session if owner == "session" else session.connection()).begin_nested()
-        cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-        getattr(nested, end)()
-    session.commit()
-    assert cache.get(1, lambda: "miss") == expected
-
-
-def test_rollback_in_a_statement_of_the_application(cache, session):
-    session.execute(text("SAVEPOINT edit"))
-    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    session.execute(text("/* edit_price */ rollback to edit"))
-    session.commit()
-    assert cache.peek(1) is None
-
-
-@pytest.fixture(params=[True, False], ids=["checked", "control"])
-def checks_commit(request, monkeypatch):
-    if not request.param:
-        monkeypatch.setattr(views, "has_committed_everything", lambda _: True)
-    return request.param
-
-
-def test_commit_after_an_error_that_the_view_has_caught(cache, postgres_url, checks_commit):
-    def translate(_):
-        raise LookupError
-
-    engine = create_shop(postgres_url)
-    event.listen(engine, "handle_error", translate)
-    with Session(engine) as session, session.begin():
-        cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-        with pytest.raises(LookupError):
-            session.execute(text("SELECT 1 / 0"))
-    assert stored(engine) == 49
-    assert cache.get(1, lambda: 49) == (49 if checks_commit else 59)
-    engine.dispose()
-
-
-def test_commit_inside_a_connection_that_rolls_back(cache, engine, checks_commit):
-    with engine.connect() as connection, Session(binds={Product: connection}) as session:
-        connection.begin()
-        cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-        session.commit()
-    assert stored(engine) == 49
-    assert cache.get(1, lambda: 49) == (49 if checks_commit else 59)
-
-
-@pytest.mark.parametrize("url", ["sqlite_url", "postgres_url", "mariadb_url"])
-def test_save_that_matches_no_row_leaves_no_entry(cache, request, url, checks_commit):
-    engine = create_shop(request.getfixturevalue(url))
-    for id in (1, 999):
-        change = update(Product).filter_by(id=id).values(price=49)  # The price stays the same.
-        with Session(engine) as session, session.begin():
-            cache.write_through(id, 49, lambda _, change=change: session.execute(change))
-    assert cache.peek(1).value == 49
-    assert (cache.peek(999) is None) == checks_commit
-    engine.dispose()
-
-
-@pytest.mark.parametrize(
-    "later",
-    [
-        update(Product).values(price=Product.price - 10),
-        delete(Product).filter_by(id=1),
-        text('update main."Products" set price = 0'),
-        text("WITH p AS (SELECT 0) UPDATE products SET price = 0"),
-        text("UPDATE OR IGNORE products SET price = 0"),
-    ],
-    ids=["update", "delete", "quoted", "with", "modifier"],
-)
-def test_later_change_of_the_table_removes_the_entry(cache, session, later, checks_commit):
-    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    session.execute(later)
-    session.commit()
-    assert (cache.peek(1) is None) == checks_commit
-
-
-def test_later_delete_that_cascades_removes_the_entry(cache, session):
-    for statement in (
-        "PRAGMA foreign_keys = ON",
-        "CREATE TABLE offers (price integer, product REFERENCES products ON DELETE CASCADE)",
-    ):
-        session.execute(text(statement))
-    offer = text("INSERT INTO offers VALUES (59, 1)")
-    cache.write_through(1, 59, lambda _: session.execute(offer))
-    session.execute(delete(Product))
-    session.commit()
-    assert (session.scalar(text("SELECT price FROM offers")), cache.peek(1)) == (None, None)
-
-
-def test_update_that_returns_no_row_leaves_no_entry(cache, session):
-    change = update(Product).filter_by(id=999).values(price=59).returning(Product.id)
-    cache.write_through(999, 59, lambda _: session.scalar(change))
-    session.commit()
-    assert cache.peek(999) is None
-
-
-@pytest.mark.parametrize("flusher", ["commit", "next save"])
-def test_later_change_that_is_left_unflushed_removes_the_entry(cache, session, flusher):
-    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    session.get(Product, 1).price = 1
-    if flusher == "next save":
-        cache.write_through(2, 49, lambda _: session.flush())
-    session.commit()
-    assert cache.peek(1) is None
-
-
-@pytest.mark.parametrize("changes_again", [True, False])
-def test_next_save_notices_a_change_in_a_passed_session(cache, session, changes_again):
-    def write(id, save):
-        with ThreadPoolExecutor(1) as step:
-            step.submit(cache.write_through, id, 59, save).result()
-
-    product = session.get(Product, 1)
-    write(1, lambda _: session.execute(CHANGE))
-    if changes_again:
-        product.price = 1
-    write(2, lambda _: session.flush())
-    session.commit()
-    assert (cache.peek(1) is None) == changes_again
-
-
-def test_other_tables_and_other_saves_cost_no_entry(cache, session):
-    session.execute(text("CREATE TABLE products_log (id integer)"))
-    session.execute(update(Product).filter_by(id=999).values(price=1))
-    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    new = insert(Product).values(id=3, price=69).returning(Product.id)
-    cache.write_through(3, 69, lambda _: session.scalar(new))
-    session.execute(text("INSERT INTO products_log VALUES (1)"))
-    session.execute(text("UPDATE products_log SET id = 1 WHERE id = 2"))
-    session.commit()
-    assert [cache.peek(id).value for id in (1, 3)] == [59, 69]
-
-
-def test_error_of_an_earlier_transaction_costs_no_entry(cache, session):
-    with pytest.raises(IntegrityError):
-        session.execute(update(Product).values(id=1))
-    session.rollback()
-    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    session.commit()
-    assert cache.peek(1).value == 59
 
 
 @pytest.mark.parametrize("save", SAVES)
@@ -268,7 +106,7 @@ def test_value_that_was_loaded_before_the_commit_is_removed(cache, engine, sessi
 @pytest.mark.parametrize("followed", [True, False], ids=["followed", "control"])
 def test_rollback_on_each_database(cache, database_url, monkeypatch, followed):
     if not followed:
-        monkeypatch.setattr(writes, "track_sessions", lambda: False)
+        monkeypatch.setattr(transactions.Watch, "stop", lambda _: [])
     engine = create_shop(database_url)
     with Session(engine) as session:
         cache.write_through(1, 59, lambda _: session.execute(CHANGE))
@@ -313,7 +151,7 @@ def test_save_that_raises_is_followed_too(cache, session):
 
 @pytest.mark.parametrize("limit", [100, 0], ids=["compared", "too many to compare"])
 def test_change_to_a_row_that_the_request_has_changed_before(cache, session, monkeypatch, limit):
-    monkeypatch.setattr(provisional_sessions, "_MAX_COMPARED", limit)
+    monkeypatch.setattr(adapter, "_MAX_COMPARED", limit)
     product = session.get(Product, 1)
     product.price = 1
     cache.write_through(1, 59, lambda price: setattr(product, "price", price))
@@ -324,7 +162,7 @@ def test_change_to_a_row_that_the_request_has_changed_before(cache, session, mon
 @pytest.mark.parametrize("protected", [True, False], ids=["protected", "control"])
 def test_row_from_a_dependency_that_ran_in_another_context(cache, session, monkeypatch, protected):
     if not protected:
-        monkeypatch.setattr(views, "open_sessions", lambda: (set(), {}))
+        monkeypatch.setattr(adapter, "passed", list)
     product = contextvars.Context().run(session.get, Product, 1)
     cache.write_through(1, 59, lambda price: setattr(product, "price", price))
     session.rollback()
@@ -355,12 +193,6 @@ async def test_row_from_a_task_whose_context_is_still_referenced(cache, session)
     cache.write_through(1, 59, lambda price: setattr(product, "price", price))
     session.rollback()
     assert cache.peek(1) is None
-
-
-def test_transaction_that_began_before_the_listeners_is_reported(cache, session, caplog):
-    del by_connection[session.connection()]
-    cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-    assert "call invalidate() after your commit" in caplog.text
 
 
 def test_session_of_a_concurrent_request_is_left_alone(cache, session):
@@ -431,7 +263,8 @@ def test_session_that_commits_inside_the_transaction_of_a_test(cache, engine, ca
         connection.begin()
         save = lambda: (session.execute(CHANGE), session.commit(), session.get(Product, 1))  # noqa: E731
         assert write_revision(cache, save).published
-    assert (cache.peek(1).value, caplog.messages) == (59, [])
+        assert cache.peek(1).value == 59
+    assert (cache.peek(1), caplog.messages) == (None, [])
 
 
 def write_history_in_a_helper(session, style):
@@ -465,19 +298,11 @@ def test_write_follows_the_session_that_lends_its_connection(
         write_history_in_a_helper(session, style)
         session.add(Product(id=3, price=0))
         session.flush()
-        assert cache.write_through(1, 59, lambda _: SAVES["flushed"](session)).published
+        assert cache.write_through(1, 59, lambda _: SAVES["flushed"](session)).reason
+        assert cache.get(1, lambda: stored(engine)) == 49
         getattr(session, end)()
-        assert cache.get(1, lambda: "miss") == (59 if end == "commit" else "miss")
+        assert cache.peek(1) is None
     assert not caplog.records
-
-
-def test_control_helper_hides_the_rollback_of_its_lender(cache, session, monkeypatch):
-    monkeypatch.setattr(views.SaveObserver, "lenders", lambda _: {})
-    helpers = write_history_in_a_helper(session, "open")
-    cache.write_through(1, 59, lambda _: SAVES["flushed"](session))
-    session.rollback()
-    assert cache.peek(1).value == 59
-    helpers[0].close()
 
 
 def test_lender_that_has_committed_and_reads_again_is_not_followed(cache, engine):
@@ -499,22 +324,112 @@ def in_joined_session(engine, write):
         write(session)
 
 
-def in_abandoned_session(engine, write):
-    write(Session(engine))
+def in_session(engine, write):
+    with Session(engine) as session, session.begin():
+        write(session)
+
+
+def in_rolled_back_connection(engine, write):
+    with engine.connect() as connection:
+        write(connection)
+
+
+PLACES = [in_connection, in_joined_session, in_session, in_rolled_back_connection]
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_save_is_followed_to_the_end_of_its_connection(cache, engine, place):
+    def write(user):
+        assert cache.write_through(1, 59, lambda _: user.execute(CHANGE)).reason == "uncommitted"
+        cache.set(1, 49)
+
+    place(engine, write)
+    assert cache.peek(1) is None
+
+
+def test_joined_session_lasts_until_its_connection_commits(cache, client, engine):
+    with engine.begin() as connection:
+        with Session(connection) as session:
+            write_revision(cache, lambda: set_price(session))
+            session.commit()
+        cache.set(1, 49)
+        assert floor(cache, client) is None
+    assert (cache.peek(1), floor(cache, client)) == (None, 2)
+
+
+def test_session_that_is_never_closed_ends_when_it_is_collected(cache, engine):
+    session = Session(engine)
+    session.execute(CHANGE)
+    cache.invalidate(1)
+    cache.set(1, 49)
+    session = None
     gc.collect()
+    until_sync(lambda: cache.peek(1) is None)
 
 
-@pytest.mark.parametrize("place", [in_connection, in_joined_session, in_abandoned_session])
-def test_end_that_cannot_be_seen_is_reported_once(cache, engine, caplog, place):
-    for _ in range(2):
-        place(engine, lambda user: cache.write_around(1, lambda: user.execute(CHANGE).rowcount))
-    [message] = [each.getMessage() for each in caplog.records if each.name.startswith("fencepost")]
-    assert "call invalidate() after your commit" in message
+INVALIDATIONS = {
+    "key": lambda cache, _: cache.invalidate(1, 2),
+    "tag": lambda cache, _: cache.invalidate_tags("lamps"),
+    "clear": lambda cache, _: cache.clear(),
+    "function": lambda _, price: price.invalidate(1),
+    "clear of a function": lambda _, price: price.clear(),
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("how", INVALIDATIONS)
+def test_invalidation_before_the_write_is_repeated(cache, engine, place, how):
+    @cache.cached(key="price:{id}")
+    def price(id):
+        return stored(engine)
+
+    def read():
+        if "function" in how:
+            return price(1)
+        return cache.get(1, lambda: stored(engine), tags=["lamps"])
+
+    def write(user):
+        INVALIDATIONS[how](cache, price)
+        user.execute(CHANGE)
+        assert read() == 49
+
+    place(engine, write)
+    assert read() == stored(engine)
+
+
+@pytest.mark.parametrize("writes_later", [True, False])
+def test_session_of_a_dependency_repeats_an_invalidation_if_it_writes(cache, session, writes_later):
+    product = contextvars.Context().run(session.get, Product, 1)
+    cache.invalidate(1)
+    cache.set(1, 49)
+    if writes_later:
+        product.price = 59
+    contextvars.Context().run(session.commit)
+    assert (cache.peek(1) is None) == writes_later
+
+
+@pytest.mark.parametrize(("end", "expected"), [("commit", 2), ("rollback", None)])
+def test_revision_of_an_invalidation_waits_for_the_commit(cache, client, session, end, expected):
+    session.execute(CHANGE)
+    cache.invalidate(1, revision=2)
+    assert floor(cache, client) is None
+    getattr(session, end)()
+    assert floor(cache, client) == expected
+
+
+def test_soft_invalidation_stays_soft(client, session):
+    cache = client.cache("soft", ttl=3600, stale=3600)
+    session.execute(CHANGE)
+    cache.invalidate(1, 2, hard=False)
+    cache.invalidate(2)
+    cache.set_many({1: 49, 2: 49})
+    session.commit()
+    assert (cache.peek(1).status, cache.peek(2)) == ("stale", None)
 
 
 def test_failure_at_the_end_does_not_change_the_commit(cache, engine, session, monkeypatch, caplog):
     cache.write_around(1, lambda: session.execute(CHANGE))
-    monkeypatch.setattr(writes.write, "settle", lambda *_: 1 / 0)
+    monkeypatch.setattr(writes.write, "invalidate", lambda *_, **__: 1 / 0)
     session.commit()
     assert stored(engine) == 59
     assert "ZeroDivisionError" in caplog.text
@@ -530,19 +445,20 @@ async def test_async_session_ends_its_writes_on_the_event_loop(
         monkeypatch.setattr(client.health, "temporary_port", pytest.fail)
         async with AsyncSession(async_engine) as session:
             await cache.write_through(1, 59, lambda _: session.execute(CHANGE))
-            assert (await cache.peek(1)).value == 59
+            assert await cache.get(1, lambda: 49) == (await cache.peek(1)).value
             await getattr(session, end)()
-            assert (await cache.peek(1) is None) == (end == "rollback")
+            assert await cache.peek(1) is None
     await async_engine.dispose()
 
 
-async def test_cancelled_commit_still_removes_the_entry(engine, server_url, namespace):
+async def test_cancelled_commit_still_removes_the_entry(engine, server_url, namespace, monkeypatch):
     async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         cache = client.cache("prices")
         async with AsyncSession(async_engine) as session:
             task = asyncio.current_task()
-            event.listen(session.sync_session, "after_transaction_end", lambda *_: task.cancel())
+            send = groups.send_async
+            monkeypatch.setattr(groups, "send_async", lambda group: (task.cancel(), send(group))[1])
             await cache.write_around(1, lambda: session.execute(CHANGE))
             await cache.get(1, lambda: 49)
             assert (await cache.peek(1)).value == 49
@@ -565,8 +481,9 @@ async def test_plain_save_of_an_async_cache(
         cache = client.cache("prices")
         contextvars.Context().run(session.get, Product, 2)  # A dependency finds the user.
         await cache.write_through(1, 59, lambda _: SAVES[save](session))
+        await cache.set(1, 49)
         if ends_in == "a thread":
-            monkeypatch.setattr(provisional_sessions, "_LOOP_WAIT", 600)
+            monkeypatch.setattr(transactions, "_LOOP_WAIT", 600)
             monkeypatch.setattr(client.health, "temporary_port", pytest.fail)
             await asyncio.to_thread(session.rollback)
         else:

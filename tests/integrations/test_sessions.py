@@ -520,13 +520,3 @@ def test_cached_row_in_a_session_has_its_own_warning(engine, cache, credit, capl
     assert (cache.peek("credit:1") is None) == is_attached
     assert caplog.text.count("merge(row, load=False) or add(row)") == is_attached
     assert "remember" not in caplog.text
-
-
-@pytest.mark.parametrize("engine", ["mariadb"], indirect=True)
-@pytest.mark.parametrize(("prefix", "ids"), [("ignore", [1, 2]), ("", [3, 4])])
-def test_bulk_insert_that_skips_every_row_leaves_no_written_value(engine, cache, prefix, ids):
-    statement = User.__table__.insert().prefix_with(prefix).returning(User.id)
-    rows = [{"id": id, "credit": 7} for id in ids]
-    with Session(engine) as session, session.begin():
-        cache.write_through(1, 7, lambda _: session.execute(statement, rows))
-    assert (cache.peek(1) is None) == bool(prefix)

@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
 
 from fencepost import AsyncClient, Client, Refused, Unavailable
+from fencepost.cache.engine import groups
 from fencepost.cache.protocol import write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.testing.proxy import Proxy
@@ -85,25 +86,25 @@ def test_read_during_transaction_leaves_no_stale_entry(session, cache, on_commit
     if on_commit:
         invalidate_on_commit(session, cache, "count")
     else:
-        cache.invalidate("count")
+        with mock.patch.object(groups, "after"):
+            cache.invalidate("count")
     assert cache.get("count", count) == 0
     session.commit()
     assert cache.get("count", count) == (1 if on_commit else 0)
 
 
 @pytest.mark.parametrize("end", ["rollback", "close"])
-def test_uncommitted_transaction_invalidates_nothing(session, cache, end):
+def test_rollback_invalidates_too(session, cache, end):
     with session.begin_nested():
         invalidate_on_commit(session, cache, "a")
     invalidate_on_commit(session, cache, "b")
     session.begin_nested()
     invalidate_on_commit(session, cache, "c")
     getattr(session, end)()
-    session.commit()
-    assert cached(cache) == "abcd"
+    assert cached(cache) == "d"
 
 
-def test_only_savepoints_that_survive_invalidate(database_url, cache, request):
+def test_savepoints_wait_for_the_end_of_the_transaction(database_url, cache, request):
     engine = create_engine(database_url)
     request.addfinalizer(engine.dispose)
     Base.metadata.create_all(engine)
@@ -119,16 +120,7 @@ def test_only_savepoints_that_survive_invalidate(database_url, cache, request):
         session.begin_nested()  # The commit releases this savepoint.
         invalidate_on_commit(session, cache, "d")
         assert cached(cache) == "abcd"
-    assert cached(cache) == "bc"
-
-
-def test_failed_flush_in_commit_invalidates_nothing(session, cache):
-    session.add_all([Item(code=1), Item(code=1)])
-    invalidate_on_commit(session, cache, "a")
-    with pytest.raises(IntegrityError):
-        session.commit()
-    session.rollback()
-    assert cached(cache) == "abcd"
+    assert cached(cache) == ""
 
 
 @pytest.mark.parametrize("in_flush", [False, True])
@@ -199,13 +191,14 @@ def test_thread_start_failure_spares_the_commit_and_later_retries(session, cache
     assert cached(cache) == "cd"
 
 
-def test_closed_client_is_logged_and_spares_other_caches(session, cache, server_url, caplog):
-    with Client.from_url(server_url) as closed:
-        invalidate_on_commit(session, closed.cache("other"), "a")
+def test_client_that_closes_before_the_commit_still_invalidates(
+    session, cache, server_url, namespace
+):
+    with Client.from_url(server_url, namespace=namespace) as closed:
+        invalidate_on_commit(session, closed.cache("items"), "b")
     invalidate_on_commit(session, cache, "a")
     session.commit()
-    assert cached(cache) == "bcd"
-    assert any(r.levelname == "ERROR" and "'other'" in r.getMessage() for r in caplog.records)
+    assert cached(cache) == "cd"
 
 
 async def test_async_session_with_both_kinds_of_cache(async_session, cache, server_url, namespace):
@@ -219,7 +212,7 @@ async def test_async_session_with_both_kinds_of_cache(async_session, cache, serv
             savepoint = await async_session.begin_nested()
             invalidate_on_commit(async_session, client.cache("items"), "c")
             await savepoint.rollback()
-        assert cached(cache) == "cd"
+        assert cached(cache) == "d"
 
 
 async def test_async_invalidation_is_retried(async_session, cache, proxy, namespace):

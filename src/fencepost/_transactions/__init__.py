@@ -19,7 +19,7 @@ from typing import Any, Final
 from fencepost._core.aio import run_to_end, running_loop
 from fencepost._core.port import Port
 from fencepost._transactions import django
-from fencepost._transactions.base import Step, Transaction, Writers, tick, watching
+from fencepost._transactions.base import Step, Transaction, Usage, tick, watching
 
 __all__ = ["Step", "Transaction", "Watch", "around", "of_caller", "run_on", "track"]
 _LOOP_WAIT: Final = 1.0
@@ -68,35 +68,38 @@ def around(io: Port, *, passed: bool = True) -> tuple[list[Transaction], list[Tr
 class Watch:
     """Finds the transactions in which the caller writes from now on."""
 
-    __slots__ = ("_began", "_io", "_unflushed", "_writers")
+    __slots__ = ("_began", "_io", "_unflushed", "_usage")
 
     def __init__(self, io: Port) -> None:
         own, passed = around(io)
         self._io = io
         self._unflushed = {each: each.unflushed() for each in own + passed} if own or passed else {}
         self._began = tick()
-        self._writers = Writers()
+        self._usage = Usage()
         outer = watching.get()
         if outer and outer[-1].is_complete:
             outer = tuple(each for each in outer if not each.is_complete)
-        watching.set((*outer, self._writers))
+        watching.set((*outer, self._usage))
 
     def stop(self) -> list[Transaction]:
         """Return those that are still open. From now on, they count as the caller's."""
-        writers = self._writers
-        writers.is_complete = True
+        usage, began = self._usage, self._began
+        usage.is_complete = True
         own, passed = around(self._io)
-        if not (own or passed or writers):
+        if not (own or passed or usage):
             return []
-        suspects = [*own, *writers]
-        if not any(each is writers for each in watching.get()):  # It began in another context.
-            suspects += passed
-        found = [each for each in suspects if each.has_written_since(self._began)]
-        # Nothing shows who has changed a row. A caller that has sent no write is suspected of it.
-        changeable = own if writers else own + passed
-        before = self._unflushed
-        found += [each for each in changeable if each.unflushed() not in (None, before.get(each))]
-        writers.clear()
+        used = [*own, *usage]
+        if not any(each is usage for each in watching.get()):  # It began in another context.
+            used += passed
+        found = [each for each in used if each.has_written_since(began)]
+        # Nothing shows who has changed a row, so a caller that has sent no write is suspected of it.
+        if not any([*usage.values()]):
+            found += [each for each in own if isinstance(each.unflushed(), int)]
+            used += [each for each in passed if each.last_claim < began]
+        found += [
+            each for each in used if each.unflushed() not in (None, self._unflushed.get(each))
+        ]
+        usage.clear()
         found = [each for each in dict.fromkeys(found) if each.is_open and each.is_real]
         for each in found:
             each.adopt()

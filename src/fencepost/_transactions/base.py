@@ -20,17 +20,18 @@ Work = Callable[[], object]
 _SAVEPOINT: Final = re.compile(
     r"(?:SAVEPOINT|(?P<rollback>ROLLBACK) TO(?: SAVEPOINT)?) (?P<name>\S+)", re.IGNORECASE
 )
+_MAX_WATCHED: Final = 16
 tick: Final = itertools.count(1).__next__
 """Orders the writes of all transactions and the starts of all watches."""
 
 
-class Writers(set["Transaction"]):
-    """The transactions in which a context and its children have written during a watch."""
+class Usage(dict["Transaction", bool]):
+    """The transactions that a context and its children have used in a watch, and if they wrote."""
 
     is_complete = False
 
 
-watching: Final[ContextVar[tuple[Writers, ...]]] = ContextVar("fencepost_watches", default=())
+watching: Final[ContextVar[tuple[Usage, ...]]] = ContextVar("fencepost_watches", default=())
 
 
 @dataclass(slots=True, eq=False)
@@ -56,11 +57,12 @@ class Transaction:
     Attributes:
         committed: Whether it is known to have committed, or None while it is open.
         last_write: The ``tick()`` of its last statement that may have written, or 0.
+        last_claim: The ``tick()`` at which it has last moved to another context.
         failure: The error that its caller gets after the end.
     """
 
     committed: bool | None = None
-    last_write = 0
+    last_write = last_claim = 0
     failure: Exception | None = None
     _has_steps = _has_work = False
     _pid: int
@@ -85,7 +87,7 @@ class Transaction:
         return self.last_write > moment
 
     def unflushed(self) -> object:
-        """Describe the changes that it has not sent, or return None if there are none."""
+        """Describe the changes that it has not sent, or return None. Too many are only counted."""
         return None
 
     def adopt(self) -> None:
@@ -150,11 +152,16 @@ class Transaction:
     def note_write(self) -> None:
         """Record a statement that may write."""
         self.last_write = tick()
-        for writers in watching.get():
-            if not (writers.is_complete or self in writers):
-                # A leader's watch lasts for any number of transactions.
-                writers -= {each for each in tuple(writers) if not each.is_open}
-                writers.add(self)
+        self.note_use(wrote=True)
+
+    def note_use(self, *, wrote: bool) -> None:
+        """Tell the watches of the current context about this transaction."""
+        for usage in watching.get():
+            if not (usage.is_complete or usage.get(self)):
+                for each in [*usage]:  # A leader's watch lasts for any number of transactions.
+                    if len(usage) > _MAX_WATCHED and not each.is_open:
+                        usage.pop(each, None)
+                usage[self] = wrote
 
     def note_statement(self, sql: str) -> None:
         """Follow the savepoints that a statement creates or returns to."""

@@ -19,7 +19,7 @@ from fencepost._core.django import loaded, undocumented
 from fencepost._core.django.connections import django_connections
 from fencepost._core.port import Port
 from fencepost._transactions.base import Transaction, Work
-from fencepost._transactions.statements import may_write
+from fencepost._transactions.statements import writes
 
 _HOOK: Final = "_fencepost_end_hook"
 _begun: Final[ContextVar[tuple[OfConnection, ...]]] = ContextVar("fencepost_atomic", default=())
@@ -51,7 +51,7 @@ class OfConnection(Transaction):
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *details: Any) -> Any:
         if self.committed is None:
-            if may_write(text := str(sql)):
+            if writes(text := str(sql)):
                 self.note_write()
             else:
                 self.note_statement(text)
@@ -87,7 +87,8 @@ class _Hook:
         connection.set_autocommit = partial(self._set_autocommit, connection.set_autocommit)
         connection.commit = partial(self._finish, connection.commit, True)
         connection.rollback = partial(self._finish, connection.rollback, False)
-        connection.close = partial(self._close, connection.close)
+        if close := getattr(connection, "close", None):
+            connection.close = partial(self._close, close)
         setattr(connection, _HOOK, self)
 
     def _set_autocommit(self, call: Any, autocommit: bool, *args: Any, **options: Any) -> None:

@@ -12,36 +12,40 @@ import _thread
 import asyncio
 import contextlib
 import functools
+import math
 import os
 import sys
 import weakref
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
 from weakref import ref
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only as await_only
 
 from fencepost._core import undocumented
-from fencepost._core.aio import running_loop
-from fencepost._transactions.base import Transaction
-from fencepost._transactions.statements import may_write
+from fencepost._core.aio import clock, running_loop
+from fencepost._transactions.base import Transaction, tick, watching
+from fencepost._transactions.statements import changes_rows, writes
 from fencepost.sql.connections import events
 
+NOT_YET: Final = math.inf
+UNKNOWN: Final = -math.inf
 _RECORD: Final = "_fencepost_transaction"
 _MAX_CLAIMS: Final = 16
 _MAX_COMPARED: Final = 100
-_MAX_CACHED_STATEMENT: Final = 8192  # Longer ones have lists of values, and rarely recur.
-_may_write: Final = functools.lru_cache(maxsize=256)(may_write)
 
 
 class _Claim:
     """A context's use of a transaction. Only that context keeps this object alive."""
 
+    _task: ref[asyncio.Task[Any]] | None = None
+
     def __init__(self) -> None:
-        task = asyncio.current_task() if running_loop() else None
-        self._task = None if task is None else ref(task)
+        if running_loop() and (task := asyncio.current_task()):
+            self._task = ref(task)
 
     def is_running(self) -> bool:
         """Return false if its task has ended. A socket can keep the context of such a task."""
@@ -51,11 +55,16 @@ class _Claim:
 _claims: Final[ContextVar[dict[_Record, _Claim]]] = ContextVar("fencepost_claims", default={})  # noqa: B039 - It is replaced, and never changed.
 live: Final[set[ref[_Record]]] = set()
 """The transactions that are open."""
+undone_at: Final[weakref.WeakKeyDictionary[Connection | Session, float]] = (
+    weakref.WeakKeyDictionary()
+)
+"""When each connection or session last rolled back a write."""
 
 
 class _Record(Transaction):
     """The transaction of a session or a connection, which it does not keep alive."""
 
+    before_statement: Callable[[Any], None] | None = None  # It gets the session or connection.
     _claim: ref[_Claim] | None = None
     _finalizer: weakref.finalize[..., Any] | None = None
 
@@ -76,21 +85,27 @@ class _Record(Transaction):
 
     def adopt(self) -> None:
         claims = _claims.get()
-        if self not in claims:
-            kept = [item for item in claims.items() if item[0].committed is None]
-            claims = dict(kept[-_MAX_CLAIMS:])
-            claims[self] = _Claim()
-            self._claim = ref(claims[self])
-            _claims.set(claims)
+        if self in claims:
+            return
+        claim = _Claim()
+        kept = {self: claim}
+        for each in claims:
+            if each.committed is None and len(kept) < _MAX_CLAIMS:
+                kept[each] = claims[each]
+        _claims.set(kept)
+        self._claim = ref(claim)
+        self.last_claim = tick()
+        if watching.get():
+            self.note_use(wrote=False)
 
     def end(self, *, committed: bool = False) -> None:
         live.discard(ref(self))
+        if not self._has_work and self.committed is None:
+            self.committed = committed
+            return
         if self._finalizer is not None:
             self._finalizer.detach()
-        if self._has_work or self.committed is not None:
-            super().end(committed=committed)
-        else:
-            self.committed = committed
+        super().end(committed=committed)
 
     def _expect_end(self) -> None:
         if (user := self.user()) is not None:
@@ -99,14 +114,22 @@ class _Record(Transaction):
             self._finalizer.atexit = False
 
 
-class _OfConnection(_Record):
+class OfConnection(_Record):
     """A connection's transaction.
 
     Attributes:
         owner: The session that commits it.
         guest: The last session that has only joined it.
+        began: The ``clock()`` time of its first statement. The isolation level does not matter,
+            because a loader can use what its caller read earlier.
+        first_write: The first of its statements that may have written.
+        changed: Whether it has visibly changed rows, and a test's session has not left it since.
+        is_unseen: Whether it began before the listeners, and the database has not been asked.
     """
 
+    began = NOT_YET
+    first_write = ""
+    changed = is_unseen = False
     owner: OfSession | None = None
     guest: OfSession | None = None
 
@@ -114,6 +137,13 @@ class _OfConnection(_Record):
     def is_real(self) -> bool:
         # A test suite calls begin(), binds its sessions to the connection, and never commits.
         return self.guest is None or undocumented.is_in_begin_block(self.user())
+
+    @property
+    def session(self) -> Session | None:
+        """The session that is using it. A helper that borrows the connection does not count."""
+        user = self.owner or self.guest
+        session: Session | None = user.user() if user else None
+        return session if session is not None and current(session) is user else None
 
     def writer(self) -> _Record:
         """Return the transaction at whose end the connection's next write is stored or undone."""
@@ -124,14 +154,15 @@ class _OfConnection(_Record):
         return self
 
     def has_written_since(self, moment: int) -> bool:
-        connection = self.user()
+        connection = self.user() if self.committed is None else None
         return self.last_write > moment and connection is not None and not autocommits(connection)
 
 
 class OfSession(_Record):
     """A session's transaction. If it has joined another one, it lasts until that ends."""
 
-    connections: tuple[_OfConnection, ...] = ()
+    connections: tuple[OfConnection, ...] = ()
+    is_marked = False  # It counts as a writer, whatever its statements look like.
     last_commit: SessionTransaction | bool | None = False  # A savepoint, or None for all.
 
     @property
@@ -150,18 +181,23 @@ class OfSession(_Record):
         if session is None or not (count := undocumented.count_unflushed(session)):
             return None
         if count > _MAX_COMPARED:  # Comparing them for each write would make an import quadratic.
-            return object() if self in _claims.get() else count
+            return count
         with contextlib.suppress(RuntimeError):  # Another thread is changing the session.
             rows = (*session.new, *session.dirty)
             return count, [[*map(_Same, vars(row).values())] for row in rows]
         return object()
 
+    def _expect_end(self) -> None:
+        super()._expect_end()
+        if (session := self.user()) is not None and session.is_active:
+            _listen_to_commits()
+
     def leave(self) -> None:
         """End with the session, or else with the transactions that it has joined."""
         for connection in self.connections:
-            if connection.committed is None and connection.owner is not self:
+            if self._has_work and connection.committed is None and connection.owner is not self:
                 outer = connection.writer()
-                if outer is not self and outer.is_open and outer.is_real and self._has_work:
+                if outer is not self and outer.is_open and outer.is_real:
                     outer.after_end(functools.partial(self._leave_after, outer))
                     return
         self.end(committed=self.last_commit is None)
@@ -202,8 +238,22 @@ def of_session(session: Session) -> OfSession:
     """Return a session's transaction. It begins one if there is none."""
     if not session.in_transaction():
         session.begin()
-    record: OfSession | None = getattr(session, _RECORD, None)
-    return record or OfSession(session)
+    return current(session) or OfSession(session)
+
+
+def current(session: Session) -> OfSession | None:
+    """Return a session's transaction, if it has one."""
+    return getattr(session, _RECORD, None)
+
+
+def of_connection(connection: Connection | None) -> OfConnection | None:
+    """Return a connection's transaction, if it has one."""
+    record: OfConnection | None = getattr(connection, _RECORD, None)
+    if record is None and connection is not None and connection.in_transaction():
+        record = OfConnection(connection)  # It began before this module was imported.
+        record.began = UNKNOWN
+        record.changed = record.is_unseen = True
+    return record
 
 
 def autocommits(connection: Connection) -> bool:
@@ -225,33 +275,45 @@ def can_await() -> bool:
 
 
 def _on_statement(context: Any, sent: str) -> None:
-    connection = getattr(context, "root_connection", None)
-    if (record := getattr(connection, _RECORD, None)) is None:
-        if connection is None or not connection.in_transaction():
+    try:
+        record = context.root_connection._fencepost_transaction  # noqa: SLF001
+        # A listener may have added a comment that is unique, or that hides where the statement ends.
+        statement = context.statement
+    except AttributeError:
+        if (record := of_connection(getattr(context, "root_connection", None))) is None:
             return
-        record = _OfConnection(connection)  # It began before this module was imported.
+        statement = getattr(context, "statement", sent)
     writer = record.owner or record.writer()
+    if record.began is NOT_YET:
+        record.began = clock()
     if writer not in _claims.get():
         writer.adopt()
-    # A listener may have added a comment that is unique, or that hides where the statement ends.
-    statement = getattr(context, "statement", sent)
-    if (may_write if len(statement) > _MAX_CACHED_STATEMENT else _may_write)(statement):
-        if writer is record:
-            record.guest = None  # The application uses the connection itself.
+    if writer.before_statement:
+        writer.before_statement(writer.user())
+    if writes(statement):
         writer.note_write()
         record.last_write = writer.last_write
+        if not record.changed or not record.first_write:
+            record.first_write = record.first_write or statement
+            record.changed = record.changed or changes_rows(statement)
+        if writer is record and not (record.guest and record.guest.is_open):
+            record.guest = None  # The application uses the connection itself.
     elif writer is record:
         record.note_statement(statement)
 
 
 def _on_connection_end(connection: Connection, committed: bool) -> None:
     if (record := vars(connection).pop(_RECORD, None)) is not None:
+        if record.last_write and not committed:
+            undone_at[connection] = clock()
         record.end(committed=committed)
-        record.raise_failure()
+        if record.failure:
+            record.raise_failure()
 
 
 def _on_session_begin(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
+        _listen_to_commits()
         OfSession(session).adopt()
     elif transaction.nested:
         of_session(session).note_savepoint(transaction)
@@ -259,21 +321,30 @@ def _on_session_begin(session: Session, transaction: SessionTransaction) -> None
 
 def _on_connect(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if transaction.parent is None:
-        is_own = isinstance(session.bind, Engine) and connection.engine is session.bind
-        _join(session, connection, is_own or undocumented.connections_of(session).get(connection))
+        commits = connection.engine is session.bind
+        _join(session, connection, commits or undocumented.connections_of(session).get(connection))
 
 
 def _join(session: Session, connection: Connection, commits: bool | None) -> None:
     own = getattr(session, _RECORD, None) or OfSession(session)
-    joined = getattr(connection, _RECORD, None) or _OfConnection(connection)
+    if (joined := getattr(connection, _RECORD, None) or of_connection(connection)) is None:
+        return
     own.connections += (joined,)
     if commits:
         joined.owner = own
         live.discard(ref(joined))
     elif joined.owner is None:
-        if joined.guest is None or not joined.guest.is_open:
+        if joined.session is None:
             joined.guest = own
+        if joined.is_unseen and not (joined.last_write or joined.is_real):
+            joined.changed = False  # The set-up of a test has ended unseen.
         joined.adopt()
+
+
+@functools.cache
+def _listen_to_commits() -> None:
+    """Not at the import: a listener of this event may cause that, and its list must not change."""
+    event.listen(Session, "after_commit", _on_commit)
 
 
 def _on_commit(session: Session) -> None:
@@ -287,17 +358,17 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         delattr(session, _RECORD)
         record.leave()
-        record.raise_failure()
+        if record.failure:
+            record.raise_failure()
     elif transaction.nested and record.last_commit is not transaction:
         record.note_rollback(transaction)
 
 
 # Another thread may call a listener at once, so all of their helpers must exist first.
 events.after_end(_on_connection_end)
-events.before_begin(_OfConnection)
+events.before_begin(OfConnection)
 events.before_statement(_on_statement)
 event.listen(Session, "after_transaction_end", _on_session_end)
-event.listen(Session, "after_commit", _on_commit)
 event.listen(Session, "after_begin", _on_connect)
 event.listen(Session, "after_transaction_create", _on_session_begin)
 for _earlier in undocumented.open_session_connections():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Final
 
@@ -30,11 +31,7 @@ _READ: Final = re.compile(
     _FLAGS,
 )
 _PLAIN_WRITE: Final = re.compile(r"(?:WITH \w+ AS\s+\()?(?:INSERT|UPDATE|DELETE) ")
-_TARGET: Final = re.compile(
-    r"""\s* (?:INSERT\s+INTO|UPDATE) \s+
-    (?:["`]?\w+["`]?\.)? ["`]?(\w+)["`]? \s* (?: \( | (?<!\w)(?:SET|VALUES|AS)\b )""",
-    _FLAGS,
-)
+_MAX_REMEMBERED: Final = 8192  # Longer statements have lists of values, and rarely recur.
 _ROW_LOCK: Final = re.compile(r"\bFOR \s+ (?:NO\s+KEY\s+)? UPDATE\b", _FLAGS)
 _CHANGE: Final = re.compile(r"\b(?:INSERT|UPDATE|DELETE|MERGE|TRUNCATE|REPLACE(?!\s*\())\b", _FLAGS)
 _LOCKS: Final = ("for update", "key update", "for share", "key share", "share mode", "_xact_lock")
@@ -62,12 +59,6 @@ def changes_rows(sql: str) -> bool:
     return may_write(sql) and _CHANGE.search(_ROW_LOCK.sub(" ", sql)) is not None
 
 
-def changed_table(sql: str) -> str | None:
-    """Return the table of a plain insert or update, in lower case. A delete can cascade to any."""
-    target = None if ";" in sql.rstrip("; \n") else _TARGET.match(sql)
-    return target[1].lower() if target else None
-
-
 def may_write(sql: str) -> bool:
     """Return false only if every statement in ``sql`` is of a kind that changes no rows."""
     if sql.startswith("SELECT ") and ";" not in sql and "into" not in sql.lower():
@@ -79,3 +70,11 @@ def may_write(sql: str) -> bool:
         starts = [0, *(semicolon.end() for semicolon in re.finditer(";", sql))]
         return not all(_READ.match(sql, start) for start in starts)
     return not all(map(_READ.match, _QUOTED.sub(" ", sql).split(";")))
+
+
+_remembered: Final = functools.lru_cache(maxsize=256)(may_write)
+
+
+def writes(sql: str) -> bool:
+    """Return the answer of ``may_write``, which is remembered for statements that may recur."""
+    return may_write(sql) if len(sql) > _MAX_REMEMBERED else _remembered(sql)

@@ -5,9 +5,9 @@ import contextlib
 
 import pytest
 
-from fencepost.cache.engine.writes import Invalidation
+from fencepost._core.aio import run_to_end
+from fencepost.cache.engine import groups
 from fencepost.cache.protocol.context import TAG_EPOCH
-from fencepost.integrations.sqlalchemy import _session
 from fencepost.wire.cluster import hedge
 from fencepost.wire.cluster.slots import SLOTS, slot_of
 from support.adapters.cache import CacheAdapter
@@ -19,10 +19,10 @@ NAMES = [*map(str, range(100))]
 
 
 def commit(api):
-    invalidations = {api.cache: Invalidation({api.lost: None, api.kept: None})}
+    group = [groups.Invalidation(api.cache, api.cache._io, {api.lost: None, api.kept: None})]
     if api.kind == "async":
-        return _session.send_async(invalidations)
-    return asyncio.to_thread(_session.send, invalidations)
+        return run_to_end(groups.send_async(group))
+    return asyncio.to_thread(groups.send, group)
 
 
 REMOVALS = {

@@ -1,56 +1,71 @@
-"""Every interleaving of a write whose transaction ends later with a reader and an invalidation."""
+"""Every interleaving of a change whose transaction ends later with two readers."""
 
 import pytest
 
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol import write
-from fencepost.cache.scripts import SCRIPTS
-from fencepost.testing import Scenario, expiry, explore
-from support.explore import clean, found, mutate
+from fencepost.testing import Scenario, explore
+from support.explore import clean, found
 from support.worlds.cache import KEY, CacheWorld, Source, make_context
 
 TAGGED = ReadOptions(tags=("g",))
 
 
-def writer(world, commits, settles):
+def invalidate(io, world, _state):
+    return write.invalidate(io, world.ctx, (KEY,), hard=True, revision=None)
+
+
+def invalidate_tag(io, world, _state):
+    return write.invalidate_tags(io, world.ctx, ("g",))
+
+
+def write_through(io, world, state):
+    return write.write_through(io, world.ctx, KEY, 2, int, TAGGED, state=state)
+
+
+CHANGES = {  # What the transaction does, and what is repeated after its end.
+    "invalidate": (invalidate, invalidate),
+    "tag": (invalidate_tag, invalidate_tag),
+    "write_through": (write_through, invalidate),
+}
+
+
+def run(scratch, change, *, commits, repeats=True, is_provisional=True):
+    world = CacheWorld(make_context(rounds=2, wait=0))
+    inside, afterwards = CHANGES[change]
+
     def end_transaction():
         world.source.state = Source(2 if commits else 1)
 
-    async def work(io):
-        state = write.WriteState(is_provisional=True)
-        await write.write_through(io, world.ctx, KEY, 2, int, TAGGED, state=state)
+    async def writer(io):
+        await inside(io, world, write.WriteState(is_provisional))
         await io.call(end_transaction)
-        if settles:
-            await write.settle(io, world.ctx, {KEY: None}, {KEY: state.token} if commits else {})
+        if repeats:
+            await afterwards(io, world, None)
 
-    return work
-
-
-def run(scratch, *, commits, settles=True, scripts=SCRIPTS):
-    world = CacheWorld(make_context(scripts=scripts, rounds=2, wait=0))
     scenario = Scenario(
-        actors={
-            "p": writer(world, commits, settles),
-            "a": world.reads(read=TAGGED),
-            "t": lambda io: write.expire_tags(io, world.ctx, ("g",)),
-        },
-        environment={"x": expiry(1, lambda key: key.endswith(":v"))},
+        actors={"p": writer, "a": world.reads(read=TAGGED), "b": world.reads(read=TAGGED)},
         cells=world.cells,
         final=world.not_stale,
     )
     return explore(scenario, server=scratch, limit=300_000)
 
 
+@pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("commits", [True, False])
-def test_cache_agrees_with_the_outcome_of_the_transaction(scratch, commits):
-    clean(run(scratch, commits=commits))
+def test_cache_agrees_with_the_outcome_of_the_transaction(scratch, change, commits):
+    clean(run(scratch, change, commits=commits))
 
 
-@pytest.mark.parametrize("commits", [True, False])
-def test_control_without_the_second_end(scratch, commits):
-    found(run(scratch, commits=commits, settles=False), "the cache holds")
+@pytest.mark.parametrize("change", CHANGES)
+def test_control_without_the_repeat(scratch, change):
+    found(run(scratch, change, commits=True, repeats=False), "the cache holds 1")
 
 
-def test_control_second_end_that_ignores_a_load_in_progress(scratch):
-    scripts = mutate(SCRIPTS, "write_end", "redis.call('EXISTS', lease) == 0", "true")
-    found(run(scratch, commits=True, scripts=scripts), "the cache holds 1")
+def test_rolled_back_value_is_not_cached_even_if_the_writer_dies(scratch):
+    clean(run(scratch, "write_through", commits=False, repeats=False))
+
+
+def test_control_that_caches_an_uncommitted_value(scratch):
+    result = run(scratch, "write_through", commits=False, repeats=False, is_provisional=False)
+    found(result, "the cache holds 2")

@@ -8,6 +8,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection, transaction
 
 from fencepost import Client, RefreshRejected
+from fencepost._transactions import Watch
 from fencepost._transactions import django as atomic
 from fencepost.cache import Loaded, NearOptions
 from fencepost.integrations.django import get_async_client, get_client
@@ -55,9 +56,9 @@ class Notes:
     def load_elsewhere(self, value):
         assert elsewhere(lambda: self.cache.get(1, lambda: value)) == value
 
-    def accepts_revision(self, revision):
+    def accepts_revision(self, revision, key=1):
         with contextlib.suppress(RefreshRejected):
-            return self.cache.set(1, Loaded("any", revision=revision)).published
+            return self.cache.set(key, Loaded("any", revision=revision)).published
         return False
 
 
@@ -72,13 +73,35 @@ def save_revision(value="new"):
 
 
 @on_every_database
-def test_value_follows_its_transaction(notes):
-    with transaction.atomic():
-        assert notes.through("committed").published
-    assert notes.cached() == "committed"
-    with failing_request():
-        assert notes.through("undone").published
-        assert notes.cached() == "undone"
+@pytest.mark.parametrize("block", [transaction.atomic, failing_request])
+def test_value_of_an_open_transaction_is_never_cached(notes, block):
+    with block():
+        assert notes.through("new").reason == "uncommitted"
+        assert notes.cached() is None
+        notes.load_elsewhere("old")
+    assert notes.cached() is None
+
+
+@on_sqlite
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_transaction_without_autocommit(notes, end):
+    transaction.set_autocommit(False)
+    try:
+        for _ in range(2):
+            assert notes.through("new", save_revision).reason == "uncommitted"
+            notes.cache.set(1, Loaded("any", revision=2))
+            getattr(transaction, end)()
+            assert notes.cached() is None
+    finally:
+        transaction.set_autocommit(True)
+
+
+@on_sqlite
+def test_invalidation_is_repeated_although_a_callback_fails(notes):
+    with pytest.raises(ZeroDivisionError), transaction.atomic():  # noqa: PT012
+        transaction.on_commit(lambda: 1 / 0)
+        notes.cache.invalidate(1)
+        notes.load_elsewhere("old")
     assert notes.cached() is None
 
 
@@ -97,6 +120,7 @@ def test_interruption_after_a_rollback_skips_no_other_work(monkeypatch):
         with failing_request():
             for cache in caches:
                 cache.write_through(1, "undone", write)
+                cache.set(1, "old")
             atomic.outside_transactions(lambda: later_work.append("done"))
             monkeypatch.setattr(client.port, "all", send)
 
@@ -108,24 +132,10 @@ def test_interruption_after_a_rollback_skips_no_other_work(monkeypatch):
 
 @on_sqlite
 def test_control_that_ignores_the_transaction(notes, monkeypatch):
-    monkeypatch.setattr(atomic, "of_caller", lambda _: [])
+    monkeypatch.setattr(Watch, "stop", lambda _: [])
     with failing_request():
         notes.through("undone")
     assert notes.cached() == "undone"
-
-
-@on_sqlite
-@pytest.mark.essential
-def test_last_write_of_a_key_decides(notes):
-    with transaction.atomic():
-        with failing_request():
-            notes.through("undone")
-        notes.through("first")
-        notes.through("last")
-        notes.through("other", key=2)
-        with failing_request():
-            notes.through("undone", key=2)
-    assert (notes.cached(), notes.cached(2)) == ("last", None)
 
 
 @on_sqlite
@@ -190,8 +200,8 @@ def test_save_in_two_databases_needs_both_commits(notes, tmp_path, failing):
         return failing_request(alias) if alias == failing else transaction.atomic(alias)
 
     with second_database(tmp_path) as other, request("default"), request("other"):
-        notes.through("new", lambda value: (write(value), other("INSERT INTO notes VALUES (1)")))
-    assert notes.cached() == (None if failing else "new")
+        notes.through("new", lambda _: (other("INSERT INTO notes VALUES (1)"), save_revision())[1])
+    assert notes.accepts_revision(1) == bool(failing)
 
 
 @on_sqlite
@@ -227,7 +237,12 @@ def test_near_cache_forgets_a_value_that_was_rolled_back():
     cache = get_client().cache("notes", near=NearOptions(ttl=600))
     with failing_request():
         cache.write_through(1, "undone", write)
-        until_sync(lambda: cache.get(1, str) and cache.stats()["near"]["entries"])
+        until_sync(
+            lambda: (
+                elsewhere(lambda: cache.get(1, lambda: "early"))
+                and cache.stats()["near"]["entries"]
+            )
+        )
     assert cache.get(1, lambda: "old") == "old"
 
 
@@ -244,7 +259,7 @@ def test_write_in_a_hook_follows_the_transaction_of_the_flush(configure, fails):
     likes = get_likes("photos")
     likes.like(Photo.objects.create().pk, "ann")
     likes.drain(0.1 if fails else 30)
-    assert (titles(), notes.cached()) == (([], None) if fails else (["new"], "new"))
+    assert (titles(), notes.cached()) == (([], None) if fails else (["new"], None))
 
 
 @on_sqlite
@@ -287,12 +302,12 @@ def test_removal_is_owed_if_the_server_fails_before_the_rollback():
 def test_rollback_to_a_manual_savepoint_undoes_only_the_later_writes(notes):
     create_savepoint = getattr(transaction, "savepoint_create", None) or transaction.savepoint
     with transaction.atomic():
-        notes.through("kept")
+        notes.through("kept", save_revision)
         savepoint = create_savepoint()
-        notes.through("undone", key=2)
+        notes.through("undone", save_revision, key=2)
         transaction.savepoint_rollback(savepoint)
-        notes.through("later", key=3)
-    assert [notes.cached(key) for key in (1, 2, 3)] == ["kept", None, "later"]
+        notes.through("later", save_revision, key=3)
+    assert [notes.accepts_revision(1, key) for key in (1, 2, 3)] == [False, True, False]
 
 
 @on_sqlite
@@ -317,4 +332,5 @@ def test_write_of_a_client_that_closes_in_the_transaction(server_url, namespace,
         Client.from_url(server_url, namespace=namespace) as own,
     ):
         own.cache("notes").write_through(1, "new", write)
-    assert (notes.cached(), caplog.text) == ("new" if commits else None, "")
+        notes.load_elsewhere("old")
+    assert (notes.cached(), caplog.text) == (None, "")

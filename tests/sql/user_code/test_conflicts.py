@@ -6,7 +6,6 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost import Unavailable
-from fencepost.cache.views.sessions import listeners as cache_listeners
 from fencepost.likes import SqlLikes
 from fencepost.likes.sql.writing import row_locks
 from fencepost.likes.store import Change, ItemBatch, ShardId
@@ -66,9 +65,8 @@ def test_listener_that_replaces_errors_does_not_hide_the_timeout(engine):
 
 
 def test_errors_are_seen_before_every_other_listener():
-    """The cache's listener must come first too. Neither raises, so their order does not matter."""
     listeners = list(sa.create_engine("sqlite://").dialect.dispatch.handle_error)
-    assert set(listeners[:2]) == {conflicts._on_error, cache_listeners._on_error}
+    assert listeners[0] is conflicts._on_error
 
 
 @pytest.mark.parametrize("engine", ["postgres"], indirect=True)

@@ -10,14 +10,7 @@ local entry, lease, meta, intents = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local token, revision, value, ttl_ms, remember_ms = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 
 if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be a positive integer') end
-if redis.pcall('GETRANGE', entry, 2, 23) == token then
-  if value ~= '' then return {'PUBLISHED'} end
-  -- The save has committed after its value was stored. A load in progress may have missed that.
-  if redis.call('EXISTS', lease) == 0 then
-    record_change(meta, remember_ms)
-    return {'PUBLISHED'}
-  end
-end
+if value ~= '' and redis.pcall('GETRANGE', entry, 2, 23) == token then return {'PUBLISHED'} end
 local highest = newest_revision(entry, meta, revision)
 local older = revision:match('^%d') and revision ~= highest
 local alone = redis.call('HGET', intents, token) == 'alone' and value ~= '' and not older

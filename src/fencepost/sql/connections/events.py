@@ -39,24 +39,6 @@ def before_begin(listener: TransactionListener) -> TransactionListener:
     return listener
 
 
-def before_rollback(listener: TransactionListener) -> None:
-    """Call a listener when a connection rolls back its transaction, or closes it without a commit."""
-
-    def wrap(method: Callable[[RootTransaction], None]) -> Callable[[RootTransaction], None]:
-        @functools.wraps(method)
-        def end(self: RootTransaction) -> None:
-            try:
-                if self.is_active:
-                    listener(self.connection)
-            finally:  # Even an interrupted caller must roll back.
-                method(self)
-
-        return end
-
-    for name in ("rollback", "close"):
-        setattr(RootTransaction, name, wrap(getattr(RootTransaction, name)))
-
-
 def after_end(listener: Callable[[Connection, bool], None]) -> None:
     """Call a listener when a connection's transaction has ended, with whether it has committed."""
 

@@ -1,8 +1,8 @@
 """Recognize database sessions. SQLAlchemy is imported only if the application has imported it.
 
-- ``listeners`` follows every transaction, and keeps its records in ``state``.
+- ``listeners`` follows the statements of loaders, and dates the rows of sessions in ``state``.
 - ``unseen`` asks the database about a transaction that began before the listeners.
-- ``observers`` collects what one loader or one ``save`` does.
+- ``observers`` collects what one loader does.
 - ``sqlalchemy`` has the views, which read those records. ``changes`` explains them in a warning.
 """
 
@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
+from fencepost import _transactions as transactions
 from fencepost.cache.views.view import SourceView
 from fencepost.errors import Refused
 
@@ -21,8 +22,8 @@ _ADAPTER: Final = f"{__name__}.sqlalchemy"
 
 def track_sessions() -> bool:
     """Observe SQLAlchemy's transactions from now on, and return whether SQLAlchemy is in use."""
-    version = getattr(sys.modules.get("sqlalchemy"), "__version__", "0.")
-    if version.startswith(("0.", "1.")):
+    transactions.track()
+    if not transactions.sqlalchemy_adapter():
         return False
     import fencepost.cache.views.sessions.sqlalchemy  # noqa: F401
 
@@ -53,15 +54,6 @@ def _observer_class() -> Callable[[SourceView | None], Any]:
     from fencepost.cache.views.sessions.sqlalchemy import LoadObserver
 
     return LoadObserver
-
-
-def caller_has_work() -> bool:
-    """Return whether the current thread or task has changes or row locks that are not committed."""
-    if not track_sessions():
-        return False
-    from fencepost.cache.views.sessions.sqlalchemy import context_has_work
-
-    return context_has_work()
 
 
 def is_session(value: object) -> bool:

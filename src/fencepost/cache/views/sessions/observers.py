@@ -1,8 +1,8 @@
-"""What one loader or one ``save`` does with SQLAlchemy. The listeners report to these objects."""
+"""What one loader does with SQLAlchemy. The listeners report to its observer."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, Final
 from weakref import ref
@@ -13,14 +13,12 @@ from sqlalchemy.orm import Session, scoped_session
 from fencepost._core import undocumented
 from fencepost._core.serialization.orm_rows import is_pristine
 from fencepost._core.serialization.values import rows_in
+from fencepost._transactions.sqlalchemy import OfConnection, autocommits, of_connection
 from fencepost.cache.views.sessions import changes
 from fencepost.cache.views.sessions.state import (
-    Transaction,
-    autocommits,
     fail_safe,
     row_states,
-    state_of,
-    transaction_of,
+    session_of,
 )
 from fencepost.cache.views.view import SourceView
 
@@ -43,7 +41,7 @@ class LoadObserver:
         self._app_context = undocumented.live_app_context()
         self._pooled: set[ref[Any]] = set()  # Other libraries use a pool too, without an engine.
         self._opened: list[ref[Connection]] = []
-        self._queried: dict[Transaction, ref[Connection]] = {}
+        self._queried: dict[OfConnection, ref[Connection]] = {}
         self._unflushed: set[int] = set()  # The sessions that had modified rows when inspected.
         self._inspected: set[int] = set()
         self._suspects: list[Any] = []
@@ -71,7 +69,7 @@ class LoadObserver:
         if self._active and is_usable and ref(connection.connection) in self._pooled:
             self._opened.append(ref(connection))
 
-    def queried(self, connection: Connection, transaction: Transaction) -> None:
+    def queried(self, connection: Connection, transaction: OfConnection) -> None:
         """Record a statement, also for the loads whose values will be built from this one."""
         load: LoadObserver | None = self
         while load is not None and load._active:  # noqa: SLF001
@@ -84,20 +82,20 @@ class LoadObserver:
 
     def explain_writes(self) -> str:
         """Return the cause of ``saw_uncommitted()`` and its remedy, for a warning."""
-        transaction, session = next(self._uncommitted(), (Transaction(), None))
-        explanation = changes.explain([transaction], session)
+        transaction, session = next(self._uncommitted(), (None, None))
+        explanation = changes.explain([transaction] if transaction else [], session)
         if self._is_declared:
             return explanation
         return (
             f"{explanation}. Also pass a session that the loader shares with its caller as session="
         )
 
-    def _uncommitted(self) -> Iterator[tuple[Transaction, Session | None]]:
+    def _uncommitted(self) -> Iterator[tuple[OfConnection, Session | None]]:
         for transaction, reference in self._queried.copy().items():
             connection = reference()
-            if connection is None or transaction_of(connection) is not transaction:
+            if connection is None or of_connection(connection) is not transaction:
                 continue
-            session = transaction.session() if transaction.session else None
+            session = transaction.session
             unflushed = session is not None and session.hash_key in self._unflushed
             if unflushed or (transaction.changed and not autocommits(connection)):
                 yield transaction, session
@@ -106,8 +104,7 @@ class LoadObserver:
         """Return whether the loader has kept a connection, other than in a session of its caller."""
         for reference in self._opened:
             if (connection := reference()) is not None and not connection.closed:
-                transaction = transaction_of(connection)
-                session = transaction.session() if transaction.session else None
+                session = session_of(connection)
                 if session is None or not self._belongs_to_caller(session):
                     return True
         return False
@@ -147,72 +144,4 @@ class LoadObserver:
         return unseen or (bool(rows) and not rows.isdisjoint(self._suspects))
 
 
-class SaveObserver:
-    """The sessions and connections that a write's ``save`` uses. It may run in a copy of the context.
-
-    Attributes:
-        claimed: The sessions that it has begun, or has queried after another context.
-        written: For each connection, the object that ends its transaction, and that transaction.
-    """
-
-    def __init__(self) -> None:
-        self.is_active = True
-        self.claimed: list[Session] = []
-        self.written: dict[Connection, tuple[Session | Connection, object]] = {}
-
-    def __enter__(self) -> None:
-        self._outer = saving.get()
-        saving.set((*self._outer, self))
-
-    def __exit__(self, *_: object) -> None:
-        self.is_active = False  # A task that the save has started keeps its context.
-        saving.set(self._outer)
-
-    def uncommitted(self) -> Iterator[Session | Connection]:
-        """Yield the sessions and connections that have not ended the transaction of a write."""
-        for connection, (user, transaction) in self.written.copy().items():
-            is_open = user.get_transaction() is transaction and not connection.closed
-            if is_open and not autocommits(connection):
-                yield user
-
-    def lenders(self) -> dict[Session | Connection, Session]:
-        """Map each writer on another session's connection to that session, which ends the write.
-
-        A listener of a flush may open such a helper. It can end before the transaction, or never.
-        """
-        found = {}
-        for connection, (user, _) in self.written.copy().items():
-            transaction = transaction_of(connection)
-            if not (transaction.session and transaction.written):
-                continue
-            if isinstance(user, Session) and undocumented.connections_of(user).get(connection):
-                continue
-            for session, used, commits in undocumented.open_session_connections():
-                if commits and used is connection and not autocommits(connection):
-                    found[user] = session
-        return found
-
-
-saving: Final[ContextVar[tuple[SaveObserver, ...]]] = ContextVar("fencepost_saves", default=())
 loading: Final[ContextVar[LoadObserver | None]] = ContextVar("fencepost_rows", default=None)
-
-
-def is_saving() -> bool:
-    """Return whether the current context is inside a ``save``."""
-    return any(save.is_active for save in saving.get())
-
-
-def follow_change(transaction: Transaction, table: str | None) -> None:
-    """Remember the tables that saves change, and notice if other code changes one afterwards."""
-    saved = transaction.saved_tables
-    if is_saving():
-        transaction.saved_tables |= {table}
-    elif saved and (table is None or table in saved or None in saved):
-        transaction.in_doubt = True
-
-
-def note_unflushed_changes(sessions: Iterable[Session]) -> None:
-    """Count the changes that precede a save as other code's, although that save may flush them."""
-    for session in filter(undocumented.has_unflushed, sessions):
-        for transaction in state_of(session).transactions:
-            follow_change(transaction, None)
