@@ -372,4 +372,5 @@ def test_control_abandoned_stream_is_renewed_without_a_collection(client, monkey
 
 def test_ordinary_holder_causes_no_collection(client):
     with contextlib.contextmanager(in_block)(client.lock("x")), client.lock("y").acquire():
-        assert not any(lease.may_be_garbage for lease in client.lock_services().renewer.leases())
+        leases = client.lock_services().renewer.leases()
+        assert [lease.garbage_after for lease in leases] == [math.inf] * 2

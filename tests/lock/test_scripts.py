@@ -65,7 +65,7 @@ class ScriptRunner:
 
     def renew(self, attempt: str, ttl_ms: Any = 10_000) -> Any:
         return self.run(
-            self.target.scripts.renew((self.keys.lock, self.keys.record), (attempt, ttl_ms))
+            self.target.scripts.renew((self.keys.lock, self.keys.record), (attempt, ttl_ms, ""))
         )
 
     def undo(self, attempt: str) -> Any:

@@ -126,7 +126,7 @@ class ElectionBase(ABC, Generic[TermT]):
         """Try once to become the leader."""
         self._client.services.check_open(Stage.APPLICATION)
         try:
-            lease = await self._lock()._acquire(floor=floor, scope=scope)
+            lease = await self._lock()._acquire(floor=floor, for_caller=False, scope=scope)
         except LockTimeout as error:
             raise self._other_leader_error(error) from None
         term = self._start_term(lease)

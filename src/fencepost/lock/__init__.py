@@ -5,7 +5,7 @@ a ``lease`` with ``options``, and ``manager`` ties it to a block. ``protocol`` r
 one server, ``shared`` allows several holders, and ``quorum`` uses several servers. Locks reach
 their client's ``services`` through ``context``. ``fenced`` checks tokens in Redis, and ``sweep``
 cleans up after crashes. ``names`` fills in a decorator's name, and ``wrappers`` checks that its
-function runs under the lock.
+function runs under the lock. ``transactions`` keeps a lock until its holder's writes are committed.
 """
 
 from fencepost._core.fenced import Fenced

@@ -23,6 +23,7 @@ from fencepost.lock.names import name_template
 from fencepost.lock.options import MAX_FENCE, LeaseOptions
 from fencepost.lock.protocol import OVERTAKES, AcquireCleanup, AcquireRequest, LockTarget
 from fencepost.lock.services import Services
+from fencepost.lock.transactions import Holding, Retaken, open_keeps, waiting
 from fencepost.lock.wrappers import AsyncCheck, SyncCheck
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
@@ -51,12 +52,13 @@ class LockBase(Manager[L]):
         target: LockTarget | None = None,
         retry_errors: bool = True,
         retain: bool = True,
+        for_caller: bool = True,
         scope: Scope | None = None,
     ) -> L:
         """Acquire a lease. In the sync API, this never suspends.
 
         With ``retain``, the lease is renewed while the calling thread or task lives. Without it,
-        the caller must keep a reference.
+        the caller must keep a reference. With ``for_caller``, it follows the caller's transactions.
         """
         target = target or self._target
         options, port, services = self.options, self._client.port, self._client.lock_services()
@@ -72,14 +74,32 @@ class LockBase(Manager[L]):
         )
         progress = target.new_attempt()
         waiter = self._waiter_class(services.subscriber, target.keys.channel, request.attempt)
+        holding = None
+        if for_caller and target.protects_data:
+            holding = Holding(port, services, target, request)
+            progress.before_wait = holding.before_wait
         try:
-            grant = await target.acquire(port, request, waiter, progress)
-            for attempt in progress.abandoned:
+            try:
+                if open_keeps and holding:
+                    holding.retake()
+                grant = await target.acquire(port, request, waiter, progress)
+                held, unused = (target, progress), progress.abandoned
+            except Retaken as retaken:
+                (kept,) = retaken.args
+                grant = kept.hand_over(request.ttl)
+                held, unused = (kept.target, kept._progress), progress.to_undo(request.attempt)  # noqa: SLF001
+            finally:
+                progress.before_wait = None
+                waiting.discard(holding)
+            for attempt in unused:
                 self._undo(services, target, attempt)
             lease: Any = self._lease_class(
-                services.renewer, port, target, request, options.max_hold, grant, progress, scope
+                services.renewer, port, held[0], request, options.max_hold, grant, held[1], scope
             )
-            lease.may_be_garbage = is_stream(sys._getframe().f_back)  # noqa: SLF001
+            if holding:
+                holding.begin(lease)
+            if is_stream(sys._getframe().f_back):  # noqa: SLF001
+                lease.garbage_after = 0.0
             if retain and not is_statement(scope):
                 services.renewer.retain(lease, self._caller_scope())
             return cast("L", lease)
@@ -178,6 +198,10 @@ class _LazySyncWaiter:
     def wait(self, seconds: float) -> None:
         assert self._waiter is not None  # noqa: S101  # listen() comes first.
         self._waiter.wait(seconds)
+
+    def notify(self) -> None:
+        if self._waiter is not None:
+            self._waiter.notify()
 
     def close(self) -> None:
         if self._waiter is not None:  # A signal may have interrupted listen().

@@ -69,6 +69,8 @@ RETRY: Final = Backoff(0.02, 1.0)
 MIN_DELAY: Final = 0.001
 STAGGER: Final = 0.005
 """Seconds by which waiters spread their polls after a lease expires."""
+KEPT: Final = " (until its transaction ends)"
+"""Ends the owner of a lease that is kept for a transaction. A renewal stores such an owner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +85,16 @@ class LockTarget:
     def weight(self) -> int:
         """The number of permits that a lease holds."""
         return 1
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether a lease excludes every other one."""
+        return True
+
+    @property
+    def protects_data(self) -> bool:
+        """Whether it keeps writers apart, unlike a semaphore that only limits their number."""
+        return True
 
     @property
     def max_ttl(self) -> float:
@@ -106,9 +118,10 @@ class LockTarget:
             request.arguments(),
         )
 
-    def renew_call(self, attempt: str, ttl: float) -> Call[Any]:
+    def renew_call(self, attempt: str, ttl: float, owner: str = "") -> Call[Any]:
         """Build the call that renews a lease."""
-        return self.scripts.renew((self.keys.lock, self.deadlines), (attempt, ms(ttl)))
+        args = (attempt, ms(ttl), owner if owner.endswith(KEPT) else "")
+        return self.scripts.renew((self.keys.lock, self.deadlines), args)
 
     def release_call(self, attempt: str) -> Call[Any]:
         """Build the call that releases a lease."""
@@ -217,11 +230,13 @@ class AcquireAttempt:
         open: The attempt may hold the lock or a queue entry.
         in_doubt: A request got no reply and may still be in flight.
         abandoned: Earlier attempt ids of the same call, which all need a cleanup.
+        before_wait: Gets the holder and the waiter before each wait, and may raise to end the attempt.
     """
 
     open: bool = False
     in_doubt: bool = False
     abandoned: Sequence[str] = ()
+    before_wait: Callable[[Busy, Any], None] | None = None
 
     def any_in_flight(self) -> bool:
         """Return whether a request may still reach any server."""
@@ -335,6 +350,8 @@ async def acquire(
                 subscribed = True
                 await io.call(waiter.listen)
                 continue
+            if progress.before_wait is not None:
+                progress.before_wait(reply, waiter)
             await io.call(waiter.wait, poll_delay(reply, left))
     finally:
         if subscribed:
@@ -377,7 +394,7 @@ async def maintain(
     io: Port, renewals: Sequence[Renewal], cleanups: Sequence[AcquireCleanup]
 ) -> list[Renewed | Lost | Undone]:
     """Send renewals and cleanups in one pipeline and return the replies. Safe to retry."""
-    calls = [renewal.target.renew_call(renewal.attempt, renewal.ttl) for renewal in renewals]
+    calls = [each.target.renew_call(each.attempt, each.ttl, each.owner) for each in renewals]
     calls += [cleanup.target.undo_call(cleanup.attempt) for cleanup in cleanups]
     return await io.all(calls)
 

@@ -64,7 +64,7 @@ class AsyncSemaphore(_Semaphore[AsyncLease], AsyncLockBase):
 
     async def _admit(self, wait: float) -> AsyncLease:
         """Acquire one permit for a cache load, failing fast if the server is unreachable."""
-        return await self._acquire(wait=wait, retry_errors=False, retain=False)
+        return await self._acquire(wait=wait, retry_errors=False, retain=False, for_caller=False)
 
     async def try_acquire(self, *, weight: int = 1, floor: int = 0) -> AsyncLease | None:
         """Acquire permits without waiting, or return None if too few are free.
@@ -117,7 +117,9 @@ class Semaphore(_Semaphore[Lease], SyncLockBase):
 
     def _admit(self, wait: float) -> Lease:
         """Acquire one permit for a cache load, failing fast if the server is unreachable."""
-        return run_sync(self._acquire(wait=wait, retry_errors=False, retain=False))
+        return run_sync(
+            self._acquire(wait=wait, retry_errors=False, retain=False, for_caller=False)
+        )
 
     def try_acquire(self, *, weight: int = 1, floor: int = 0) -> Lease | None:
         """Acquire permits without waiting, or return None if too few are free.

@@ -35,9 +35,11 @@ class Services:
     Args:
         renewer: Renews the leases.
         subscriber: A ``Subscriber`` or ``QuorumSubscriber``.
+        location: Equal for all clients that hold a lock on the same servers in the same way.
     """
 
-    def __init__(self, renewer: LeaseRenewer, subscriber: Any) -> None:
+    def __init__(self, renewer: LeaseRenewer, subscriber: Any, location: str) -> None:
+        self.location = location
         self.renewer = renewer
         self.subscriber = subscriber
         self.owner = default_owner()
@@ -59,7 +61,8 @@ class LockServices(Services):
         transport = _ServerRenewalTransport(endpoint, options, hook, peers)
         self._sweeper = Sweeper([endpoint], options, namespace, peers)
         renewer = LeaseRenewer(transport, options.timeout, hook, self._sweeper)
-        super().__init__(listed.add(renewer), subscriber)
+        location = f"{endpoint} {getattr(endpoint, 'db', '')}"  # A socket's URL omits the database.
+        super().__init__(listed.add(renewer), subscriber, location)
         self._peers = peers
         self._listed = listed
         self._endpoint, self._options, self._hook = endpoint, options, hook
@@ -76,7 +79,8 @@ class LockServices(Services):
                     [self._endpoint], self._options, self._hook, self._peers
                 )
                 renewer = LeaseRenewer(transport, self._options.timeout, self._hook, self._sweeper)
-                self._quorum = Services(self._listed.add(renewer), self.subscriber)
+                location = str([self.location])
+                self._quorum = Services(self._listed.add(renewer), self.subscriber, location)
             return self._quorum
 
 

@@ -54,6 +54,14 @@ class SharedTarget(LockTarget):
         return 1 if self.mode else self.requested
 
     @property
+    def is_exclusive(self) -> bool:
+        return self.requested == self.permits
+
+    @property
+    def protects_data(self) -> bool:
+        return self.permits in (1, RWLOCK_PERMITS)
+
+    @property
     def deadlines(self) -> str:
         return self.keys.ends
 

@@ -29,6 +29,9 @@ class AsyncLease(LeaseState, AsyncBlock):
     async def release(self) -> bool:
         """Release the lease. Any thread or task may call this, and a second call is harmless.
 
+        If the holder has written in a transaction that is still open, the lock stays held until that
+        transaction ends.
+
         Returns:
             False if the lease had already been lost.
 
@@ -67,6 +70,9 @@ class Lease(LeaseState, SyncBlock):
 
     def release(self) -> bool:
         """Release the lease. Any thread or task may call this, and a second call is harmless.
+
+        If the holder has written in a transaction that is still open, the lock stays held until that
+        transaction ends.
 
         Returns:
             False if the lease had already been lost.

@@ -144,9 +144,14 @@ class LeaseRenewer(Service):
             entry.retained, entry.acquirer = lease, acquirer
 
     def drop(self, lease: LeaseState) -> None:
-        """Stop renewing a lease."""
-        self._held.pop(lease.attempt, None)
+        """Stop renewing a lease, but not another that has continued its attempt."""
+        if self._is_current(lease):
+            self._held.pop(lease.attempt, None)
         self._end_before_fork()
+
+    def _is_current(self, lease: LeaseState) -> bool:
+        entry = self._held.get(lease.attempt)
+        return entry is not None and entry.lease() is lease
 
     def keep_sweeping(self) -> None:
         """Keep the thread running for a moment without a lease, so that it starts a due sweep."""
@@ -229,7 +234,7 @@ class LeaseRenewer(Service):
         self._drop_ended()
         due = self._due_leases()
         self._send(due, self._due_cleanups())
-        suspicious = any(lease.may_be_garbage for lease in due)
+        suspicious = any(lease.garbage_after <= clock() for lease in due)
         del due  # The collector must not find this reference.
         if suspicious:
             garbage.collect_if_due()
@@ -256,11 +261,12 @@ class LeaseRenewer(Service):
         now = clock()
         for attempt, entry in self._held.copy().items():
             if entry.retained and entry.acquirer and not entry.acquirer():
-                entry.retained.may_be_garbage = True
+                entry.retained.garbage_after = now
                 entry.retained = entry.acquirer = None
             lease = entry.lease()
             if lease is None:
-                if self._held.pop(attempt, None):  # It may have been released since the copy.
+                # It may have been released or handed over since the copy.
+                if self._held.get(attempt) is entry and self._held.pop(attempt, None):
                     reason = "its thread or task ended without release(), so it will expire"
                     self.emit(LeaseEnded(entry.name, entry.owner, entry.fence, reason))
             elif lease.until <= now:
@@ -304,7 +310,7 @@ class LeaseRenewer(Service):
         # either the renewal is skipped or the release knows that one is in flight.
         for lease in leases:
             lease.renewing = True
-        leases = [lease for lease in leases if lease.attempt in self._held]
+        leases = [*filter(self._is_current, leases)]
         if not (leases or cleanups):
             return
         sent = clock()

@@ -64,6 +64,7 @@ from fencepost.lock.quorum.tally import (
     poll_delay,
     quarantine_elapsed,
     renewal_outcome,
+    strongest_rival,
 )
 from fencepost.lock.scripts import Holder, Lost, Released, Renewed, Undone
 
@@ -178,6 +179,8 @@ async def acquire(
                 subscribed = True
                 await io.call(waiter.listen)
                 continue
+            if progress.before_wait is not None and (rival := strongest_rival(replies)[0]):
+                progress.before_wait(rival, waiter)
             await io.call(waiter.wait, poll_delay(majority, replies, rounds, left, io.chance()))
     finally:
         if subscribed:

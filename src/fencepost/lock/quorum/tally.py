@@ -108,7 +108,7 @@ def poll_delay(majority: int, replies: Replies, rounds: int, left: float, chance
             free_in.append(0.0)
     if len(free_in) < majority:
         return min(left, RETRY.delay(rounds, chance))
-    _, votes = _strongest_rival(replies)
+    _, votes = strongest_rival(replies)
     if votes < majority and count(replies, Quarantined) == 0:
         # The vote is split. A random delay keeps the contenders from colliding again.
         return min(left, _SPLIT_VOTE_BACKOFF.delay(rounds, chance))
@@ -135,7 +135,7 @@ def acquire_error(
     failed = f"could not acquire {target.describe()}"
     voting = count(replies, Vote) + count(replies, Denial)
     if voting >= majority:
-        rival, votes = _strongest_rival(replies)
+        rival, votes = strongest_rival(replies)
         if rival is None:
             return slow_reply_error(target, request)
         if votes >= majority or servers == 1:
@@ -182,7 +182,7 @@ def no_majority(summary: str, majority: int, replies: Replies) -> Unavailable:
     return error
 
 
-def _strongest_rival(replies: Replies) -> tuple[Busy | None, int]:
+def strongest_rival(replies: Replies) -> tuple[Busy | None, int]:
     """Return the other holder that has the most votes, and its number of votes."""
     denials = [reply.held for reply in replies if isinstance(reply, Denial)]
     if not denials:

@@ -67,7 +67,9 @@ class CacheLock:
                 wait=wait if blocking else 0, retry_errors=False, retain=not self.timeout
             )
             self._holder.lease = run_sync(attempt)
-        except LockTimeout:
+        except LockTimeout as error:
+            if blocking and wait == math.inf:  # Such a caller does not look at the result.
+                raise _redis_errors().LockError(str(error)) from error
             return False
         return True
 

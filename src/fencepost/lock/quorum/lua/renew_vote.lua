@@ -19,9 +19,9 @@ if not is_positive_int(ttl_ms) then return redis.error_reply('ERR ttl_ms must be
 local refusal, identity, high = check_quarantine(incarnation, server, max_ttl_ms)
 if refusal then return refusal end
 local now_ms = now()
-local holder, stored, since_ms, name = get_holder(lock, record, now_ms)
+local holder, stored, since_ms = get_holder(lock, record, now_ms)
 if holder == attempt then
-  extend_holder(lock, record, attempt, stored, since_ms, name, now_ms, ttl_ms)
+  extend_holder(lock, record, attempt, stored, since_ms, owner, now_ms, ttl_ms)
   return {'KEPT', identity}
 end
 if holder or rejoin ~= '1' or redis.call('EXISTS', ended) == 1 then return {'LOST'} end
