@@ -5,6 +5,7 @@ many runs and a new seed. Add each failing input to ``test_regressions.py``.
 """
 
 import base64
+import copy
 import os
 import random
 from datetime import UTC, datetime
@@ -98,10 +99,17 @@ def test_cache_entries():
     ("annotation", "value"), EXAMPLES, ids=[type(value).__name__ for _, value in EXAMPLES]
 )
 def test_typed_values(annotation, value):
-    codec = Codec().for_function("load", annotation, b"o" * 16)
-    letter, data = codec.encode(value)
-    samples = [letter.encode() + data, data[16:]]  # With and without the origin.
+    codec = Codec().for_function("load", annotation)
+    stored = [codec.encode(value), codec.durable.encode(value)]
+    samples = [letter.encode() + data for letter, data in stored]
     fuzz(lambda data: codec.decode(as_text(data[:1]), data[1:]), samples, Undecodable, RUNS // 5)
+
+
+def test_columns():
+    codec = Codec(max_bytes=100_000)
+    columns = [[value, None, copy.deepcopy(value)] for _, value in EXAMPLES]
+    samples = [data for letter, data in map(codec.encode, columns) if letter == "c"]
+    fuzz(lambda data: codec.decode("c", data), samples, Undecodable)
 
 
 def test_job_records():

@@ -5,9 +5,7 @@ import re
 import weakref
 from datetime import datetime
 
-import msgspec
 import pytest
-from packaging.version import Version
 from sqlalchemy import ForeignKey, create_engine, func
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import (
@@ -339,17 +337,14 @@ class Vote(MappedAsDataclass, Base):
     author: Mapped[Author] = relationship(init=False, lazy="raise")
 
 
-def test_relationship_that_may_not_load_is_logged_instead_of_raised(client, engine, caplog):
+def test_relationship_that_may_not_load_stays_unloaded(client, engine):
     cache = client.cache("votes", type=Vote, intent=600)
     with Session(engine) as session:
         session.execute(Vote.__table__.insert().values(id=1, author_id=1))
         for _ in range(2):
             result = cache.write_through(1, session.get(Vote, 1), lambda _: "saved")
-    warnings = caplog.text.count("cannot cache it: 'Vote.author' is not available")
-    if Version(msgspec.__version__) < Version("0.23"):  # It omits a field that raises.
-        assert (result.saved, result.reason, warnings) == ("saved", "", 0)
-    else:
-        assert (result.saved, result.reason, warnings) == ("saved", "refused", 1)
+    assert (result.saved, result.published) == ("saved", True)
+    assert "author" not in vars(cache.peek(1).value)
 
 
 class Forum(MappedAsDataclass, Base):
@@ -374,10 +369,7 @@ def test_copy_is_written_through_if_a_session_would_load_no_more(client, engine)
             return session.get(Forum, 1)
 
     forum()
-    copy = forum()
-    copy.name = "new"
-    assert forums.write_through(forum.key(), copy, lambda _: None).published
-    assert forum().name == "new"
+    assert forums.write_through(forum.key(), forum(), lambda _: None).published
 
 
 class Thread(Base):

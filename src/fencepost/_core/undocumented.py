@@ -1,11 +1,13 @@
 """The private attributes of SQLAlchemy, its drivers, Flask and truststore that have no public interface.
 
 Check this module when one of them is updated. Each function says what it does without its attribute.
-``orm_rows`` also relies on the names under which SQLAlchemy keeps its state in a mapped object.
+``orm_rows`` also relies on the names under which SQLAlchemy keeps its state in a mapped object, and
+``detached_rows`` on the method that each change of an attribute calls.
 """
 
 from __future__ import annotations
 
+import itertools
 import sys
 import traceback
 from typing import Any, Final
@@ -187,6 +189,27 @@ def column_names(row: Any) -> tuple[str, ...]:
     if (names := getattr(getattr(row, "_parent", None), "keys", None)) is not None:
         return tuple(names)
     return tuple(row._fields if hasattr(row, "_fields") else row.keys())
+
+
+def mutable_trackers(mapper: Any) -> list[Any]:
+    """Return the listeners that give a loaded row's state its ``Mutable`` values, or else none."""
+    listeners = mapper.class_manager.dispatch.load
+    return [each for each in listeners if each.__module__ == "sqlalchemy.ext.mutable"]
+
+
+def is_mirrored(value: Any) -> bool:
+    """Return whether the current change of an attribute with this value belongs to another row.
+
+    That holds for the backref of ``Comment(author=row)``, and for a ``Mutable`` that ``merge()`` has
+    shared. Without these attributes it returns false.
+    """
+    if any(
+        getattr(owner, "session_id", None)
+        for owner in getattr(value, "__dict__", {}).get("_parents", ())
+    ):
+        return True
+    frames = itertools.islice(traceback.walk_stack(sys._getframe()), 10)  # noqa: SLF001
+    return any(frame.f_code.co_name.startswith("emit_backref") for frame, _ in frames)
 
 
 # Flask

@@ -103,7 +103,7 @@ def test_pydantic_model_round_trips(placed: datetime.datetime) -> None:
     assert codec.as_read([order]) == codec.decode(*codec.encode([order])) == [order]
     with pytest.raises(Undecodable):
         codec.decode(*Codec().encode([{"orderNumber": 1}]))
-    assert Codec(Any).as_read(order)["lines"][0]["orderNumber"] == 1
+    assert Codec(Any).as_read(order) == order
 
 
 def test_secret_fields_are_rejected() -> None:
@@ -171,7 +171,7 @@ def test_hostile_bytes_make_the_bare_decoder_raise_other_errors() -> None:
 
 @given(
     packed=st.binary(max_size=200),
-    letter=st.sampled_from("mjMJxZ"),
+    letter=st.sampled_from("mjMJxcZ"),
     type=st.sampled_from([Any, Point]),
 )
 def test_random_bytes_are_a_value_or_undecodable(packed: bytes, letter: str, type: Any) -> None:
@@ -223,26 +223,24 @@ def endless() -> list[Any]:
 
 @each_codec
 @pytest.mark.parametrize(
-    "value", [object(), {object(): 1}, "\ud800", endless()], ids=lambda v: type(v).__name__
+    "value", [object(), {object(): 1}, endless()], ids=lambda v: type(v).__name__
 )
 def test_value_that_can_not_be_stored_is_refused(codec: Codec[Any], value: Any) -> None:
     with pytest.raises(Refused, match="cannot be stored"):
         codec.encode(value)
 
 
-def test_integer_above_64_bits_is_refused_by_msgpack() -> None:
-    with pytest.raises(Refused, match="cannot be stored"):
-        Codec().encode(2**70)
+@each_codec
+@pytest.mark.parametrize(
+    "value", [2**70, "\ud800", [1, math.nan], {1: {"b": (-math.inf,)}}], ids=ascii
+)
+def test_value_that_the_plain_format_lacks_is_kept(codec: Codec[Any], value: Any) -> None:
+    assert repr(codec.decode(*codec.encode(value))) == repr(value)
 
 
-@pytest.mark.parametrize("value", [math.nan, [1, math.inf], {"a": {"b": (-math.inf,)}}])
-def test_nan_is_kept_by_msgpack_and_refused_by_json(value: Any) -> None:
-    assert repr(Codec().decode(*Codec().encode(value))) == repr(value).replace("(", "[").replace(
-        ",)", "]"
-    )
-    with pytest.raises(Refused, match="NaN"):
-        Codec(format="json").encode(value)
+def test_plain_data_keeps_the_chosen_format() -> None:
     assert Codec(format="json").encode([None, 1.5, "null"]) == ("j", b'[null,1.5,"null"]')
+    assert Codec().encode([1]) == ("m", b"\x91\x01")
 
 
 def test_value_above_the_bound_is_refused_and_not_read() -> None:

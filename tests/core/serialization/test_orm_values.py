@@ -2,7 +2,7 @@
 
 import datetime as dt
 import enum
-import gc
+import pickle
 import uuid
 from decimal import Decimal
 from typing import Any
@@ -14,9 +14,9 @@ from sqlalchemy import orm
 from sqlalchemy.ext.mutable import MutableDict
 from sqlmodel import Field, Relationship, SQLModel
 
-from fencepost._core.serialization import hints, orm_rows
+from fencepost._core.serialization import hints
 from fencepost._core.serialization.call_keys import encode_argument
-from fencepost._core.serialization.codec import Codec
+from fencepost._core.serialization.codec import Codec, Unstorable
 from fencepost.errors import Refused
 from support.values import NOON, describe
 
@@ -72,7 +72,7 @@ def session():
 
 
 def annotated(annotation):
-    return Codec().for_function("f", annotation, b"")
+    return Codec().for_function("f", annotation)
 
 
 def round_trip(annotation, value, make_codec=annotated):
@@ -113,34 +113,64 @@ def test_dataclass_row_comes_back_equal(session, caplog):
     assert not caplog.records
 
 
-@pytest.mark.parametrize("added", [False, True])
-@pytest.mark.parametrize("attribute", ["details", "parts"])
-def test_change_that_no_session_saves_logs_one_warning(
-    session, attribute, added, caplog, monkeypatch
-):
-    monkeypatch.setattr(orm_rows._UnsavedChanges, "_reported", set())
+EDITS = {
+    "column": lambda product: setattr(product, "details", {"a": 1}),
+    "deletion": lambda product: delattr(product, "details"),
+    "mutable column": lambda product: product.details.update(a=1),
+    "collection": lambda product: product.parts.append(Part(1, 1)),
+}
+
+
+@pytest.fixture(params=["cache", "journal"])
+def copy(request, session):
+    """A product as a cache returns it. The session no longer holds the original."""
     session.add(Product(1, Size.SMALL, {}, []))
-    for number in (1, 2):
-        copy = round_trip(Product, session.get(Product, 1))
-        session.commit()
-        session.expunge_all()
-        if attribute == "details":
-            copy.details = {"number": number}
-        else:
-            copy.parts.append(Part(number, 1))
-        if added:
-            session.add(copy)
-        session.commit()
-    del copy
-    gc.collect()
-    assert bool(getattr(session.get(Product, 1), attribute)) == added
-    warning = f"a Product row was discarded with changes to {attribute}."
-    assert caplog.text.count(warning) == (0 if added else 1)
+    session.commit()
+    codec = Codec(Product) if request.param == "cache" else Codec(Product).durable
+    stored = codec.encode(session.get(Product, 1))
+    session.expunge_all()
+    return codec.decode(*stored)
 
 
-def test_result_mappings_come_back_as_dicts(session):
+@pytest.mark.parametrize("edit", EDITS)
+def test_edit_that_no_commit_would_save_raises(copy, edit):
+    with pytest.raises(Refused, match=r"Product\.(details|parts) cannot be changed.*session\.get"):
+        EDITS[edit](copy)
+
+
+@pytest.mark.parametrize("edit", ["column", "mutable column", "collection"])
+@pytest.mark.parametrize("attach", ["get", "merge", "add", "control"])
+def test_edit_is_saved_if_the_row_is_in_a_session(session, copy, edit, attach):
+    if attach == "control":
+        sa.inspect(copy).__class__ = orm.InstanceState
+    elif attach == "add":
+        session.add(copy)
+    else:
+        copy = session.merge(copy) if attach == "merge" else session.get(Product, copy.id)
+    EDITS[edit](copy)
+    session.commit()
+    saved = session.get(Product, 1)
+    assert bool(saved.details or saved.parts) == (attach != "control")
+
+
+def test_new_row_may_refer_to_a_copy(session):
+    copy = round_trip(Shelf, session.scalar(sa.select(Shelf)))
+    session.expunge_all()
+    session.add(Book(id=9, shelf=copy))
+    session.commit()
+    assert session.get(Book, 9).shelf_id == copy.id
+
+
+def test_pickle_of_a_copy_does_not_name_fencepost(session):
+    data = pickle.dumps(round_trip(Book, session.get(Book, 1)))
+    assert b"RebuiltState" not in data
+    assert pickle.loads(data).id == 1
+
+
+def test_result_mappings_keep_their_class(session):
     rows = session.execute(sa.select(Shelf.id)).mappings().all()
-    assert round_trip(list[dict], rows) == [{"id": rows[0]["id"]}]
+    copy = round_trip(list[dict], rows)
+    assert (copy, type(copy[0])) == (rows, sa.RowMapping)
 
 
 @pytest.mark.parametrize("annotation", [list[sa.Row], list[tuple[uuid.UUID, int, int]]])
@@ -155,11 +185,6 @@ def test_result_rows_keep_their_names_and_types(session, annotation, caplog):
 def test_result_row_can_hold_a_mapped_row(session):
     row = session.execute(sa.select(Book, Book.id).order_by(Book.id)).first()
     assert round_trip(sa.Row[tuple[Book, int]], row).Book.shelf_id == row.Book.shelf_id
-
-
-def test_row_without_a_declared_type_is_refused_with_advice(session):
-    with pytest.raises(Refused, match="return annotation"):
-        round_trip(Any, session.execute(sa.select(Book.id)).first())
 
 
 @pytest.mark.parametrize("make_codec", [annotated, Codec])
@@ -188,12 +213,14 @@ def subclass(base):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_driver_type_counts_as_the_standard_type(value, standard):
+def test_driver_type_is_the_standard_type_in_a_key_but_not_in_a_value(value, standard):
     assert encode_argument(value) == encode_argument(standard)
-    assert describe(round_trip(type(standard), value)) == describe(standard)
-    for make_codec in (annotated, Codec):
-        copy = round_trip(dict[str, Any], {"value": value, "total": Decimal(1)}, make_codec)
-        assert describe(copy) == describe({"value": standard, "total": Decimal(1)})
+    if type(value).__name__ == "Driver":
+        with pytest.raises(Unstorable, match="a Driver cannot be rebuilt"):
+            round_trip(dict[str, Any], {"value": value})
+    else:
+        copy = round_trip(dict[str, Any], {"value": value})["value"]
+        assert (copy, type(copy)) == (value, type(value))
 
 
 class Catalog(orm.DeclarativeBase):
@@ -271,7 +298,7 @@ def test_closures_with_one_annotation_share_its_fingerprint(monkeypatch):
 
 
 @pytest.mark.parametrize("lazy", ["dynamic", "select", "write_only"])
-def test_dynamic_relationship_logs_one_warning_per_class(lazy, caplog):
+def test_row_whose_relationship_would_look_empty_is_not_stored(lazy):
     class Blog(orm.DeclarativeBase):
         id = sa.Column(sa.Integer, primary_key=True)
 
@@ -285,6 +312,8 @@ def test_dynamic_relationship_logs_one_warning_per_class(lazy, caplog):
 
     author = Author(id=1)
     orm.make_transient_to_detached(author)
-    for _ in range(2):
+    if lazy == "dynamic":
+        with pytest.raises(Unstorable, match=r"Author\.posts would look empty"):
+            round_trip(Author, author)
+    else:
         assert round_trip(Author, author).id == 1
-    assert caplog.text.count("relationships (posts) look empty") == (lazy == "dynamic")

@@ -1,13 +1,10 @@
-"""A value comes back equal in value and type, or the codec warns or raises."""
+"""A value comes back equal in value and type, or the codec raises."""
 
 import contextlib
 import copy
 import datetime as dt
-import logging
-import threading
-from collections import defaultdict, deque
+from collections import deque
 from dataclasses import make_dataclass
-from decimal import Decimal
 from typing import Any, TypedDict
 
 import msgspec
@@ -29,8 +26,8 @@ from support.values import (
 )
 
 
-def annotated(annotation, origin=b"", **settings):
-    return Codec(**settings).for_function("f", annotation, origin)
+def annotated(annotation, **settings):
+    return Codec(**settings).for_function("f", annotation)
 
 
 @pytest.mark.parametrize("settings", [{}, {"format": "json"}, {"zstd_above": 1}], ids=str)
@@ -80,42 +77,8 @@ def test_ordinary_values_keep_the_released_format():
     assert annotated(list[Point]).encode([Point(1)]) == ("m", msgspec.msgpack.encode([Point(1)]))
 
 
-@pytest.mark.parametrize("value", [Decimal(1), (1,), {1}, Point(1), dt.date(2026, 1, 1)])
-def test_untyped_value_that_changes_type_warns_once(value, caplog):
-    codec = Codec()
-    codec.encode({"plain": [1, 2.0, None]})
-    assert not caplog.records
-    codec.encode([value])
-    codec.encode([value])
-    (record,) = caplog.records
-    assert record.levelno == logging.WARNING
-    assert type(value).__name__ in record.message
-    assert "type=" in record.message
-
-
 def test_untyped_datetime_keeps_its_offset():
     assert Codec().as_read({"at": NOON})["at"].utcoffset() == NOON.utcoffset()
-
-
-def test_excluded_field_that_cannot_be_kept_is_a_warning(caplog):
-    class Job(pydantic.BaseModel):
-        at: dt.datetime
-        token: pydantic.SecretStr | None = pydantic.Field(None, exclude=True)
-
-    _, data, job = Codec(Job).prepare(Job(at=NOON, token="hunter2"))
-    assert describe(job) == describe(Job(at=NOON))
-    assert b"hunter2" not in data
-    assert caplog.messages == ["a SecretStr in a cached value is not stored"]
-
-
-def test_result_that_only_plain_data_can_hold_is_a_warning(caplog):
-    class Login(pydantic.BaseModel):
-        name: str
-        token: pydantic.SecretStr = pydantic.Field(exclude=True)
-
-    stored = annotated(Login).encode(Login(name="a", token="hunter2"))
-    assert annotated(Login).decode(*stored) == {"name": "a"}
-    assert "a Login in the result of f will arrive as a dict" in caplog.text
 
 
 def test_model_whose_children_point_back_to_it_is_stored():
@@ -178,7 +141,7 @@ class Upload(pydantic.BaseModel):
         lambda chunk: [chunk] * 1000,
         lambda chunk: dict.fromkeys(range(1000), chunk),
         lambda chunk: [{"id": id, "data": chunk} for id in range(1000)],
-        lambda chunk: {"files": [Upload(data=chunk)] * 1000},
+        lambda chunk: {"files": [Upload(data=chunk) for _ in range(1000)]},
         lambda chunk: [*range(1000), [chunk] * 1000],
     ],
 )
@@ -187,17 +150,6 @@ def test_many_small_parts_are_measured_before_they_are_encoded(build):
     codec._encode = lambda value: pytest.fail("the value was encoded")
     with pytest.raises(Refused, match="max_bytes"):
         codec.encode(build(bytes(100_000)))
-
-
-def test_private_attribute_that_cannot_be_kept_is_a_warning(caplog):
-    class Job(pydantic.BaseModel):
-        id: int
-        _lock: Any = None
-
-    job = Job(id=1)
-    job._lock = threading.Lock()
-    assert Codec(Job).as_read(job).id == 1
-    assert len(caplog.records) == 1
 
 
 class Coordinates(TypedDict):
@@ -241,25 +193,9 @@ def test_attribute_that_is_not_a_field_is_kept():
     assert annotated(type(hit)).as_read(hit).score == 0.5
 
 
-def test_container_that_cannot_be_rebuilt_keeps_its_items():
-    totals = defaultdict(lambda: Decimal(0), net=Decimal(1))
-    assert describe(annotated(dict).as_read(totals)) == describe({"net": Decimal(1)})
-
-
-def test_undeclared_class_is_decoded_only_after_this_process_returned_it(monkeypatch, caplog):
-    learned = {}
-    monkeypatch.setattr("fencepost._core.serialization.exact._learned", learned)
-    stored = annotated(dict).encode({"at": Point(1)})
-    assert annotated(dict).decode(*stored) == {"at": Point(1)}
-    assert len(caplog.records) == 1
-    learned.clear()
-    with pytest.raises(Undecodable):
-        annotated(dict).decode(*stored)
-
-
-def test_reader_with_a_newer_class_validates_the_stored_fields():
+def test_flusher_with_a_newer_class_validates_the_stored_fields():
     old = make_dataclass("Event", [("at", dt.datetime)])
-    stored = Codec(old).encode(old(NOON))
+    stored = Codec(old).durable.encode(old(NOON))
     new = make_dataclass("Event", [("at", dt.datetime), ("seats", int, 5)])
     assert describe(Codec(new).decode(*stored)) == describe(new(NOON, 5))
     assert Codec().decode(*stored) == {"at": NOON}
@@ -267,17 +203,9 @@ def test_reader_with_a_newer_class_validates_the_stored_fields():
         Codec(make_dataclass("Event", [("at", int)])).decode(*stored)
 
 
-def test_stored_data_cannot_build_an_undeclared_class():
-    codec = annotated(object)
-    schema, _ = msgspec.msgpack.decode(codec.encode((1,))[1])
-    node = ["instance", "Point", None, ["dict", "x", 1]]
-    with pytest.raises(Undecodable):
-        codec.decode("x", msgspec.msgpack.encode([schema, node]))
-
-
 @given(st.sampled_from(EXAMPLES), st.data())
 def test_corrupt_value_decodes_or_raises_undecodable(example, data):
-    codec = annotated(example[0], origin=b"0" * 16)
+    codec = annotated(example[0])
     letter, packed = codec.encode(example[1])
     position = data.draw(st.integers(0, len(packed)))
     with contextlib.suppress(Undecodable):

@@ -14,6 +14,14 @@ Column = Sequence[Any]
 _MIN_ROWS: Final = 4
 
 
+class Inexact(TypeError):
+    """This value would come back changed, although other values of its class may not."""
+
+
+class UnstorableAttribute(TypeError):
+    """A field of a record or row has a value that no reader could rebuild."""
+
+
 def positions(labels: Column) -> dict[Any, list[int]]:
     """Return the indexes at which each label occurs."""
     groups: dict[Any, list[int]] = {}

@@ -1,4 +1,4 @@
-"""A type-preserving format for the values that plain msgpack would change.
+"""The type-preserving format of jobs and unsaved write-behind values, which every release reads.
 
 The format is the msgpack array ``[schema, node]``. A node is a msgpack scalar or an array that starts
 with a tag, such as ``["Decimal", "1.50"]``. ``schema`` is a hash of the writer's declared type.
@@ -9,9 +9,8 @@ The ``Row`` of a query of columns is the node ``["Row", names, *values]``. The r
 asyncpg and sqlite3 have the tags ``Record`` and ``sqlite3.Row``.
 
 Unlike pickle, decoding never imports a module or calls a function that the data names. It builds only
-the standard types listed here, the classes in the declared type and their subclasses, and classes that
-a cached function has returned in this process. If the reader has a different schema, it decodes
-instances as plain data and validates that against its own type.
+the standard types listed here, and the classes in the declared type and their subclasses.
+If the reader has a different schema, it decodes instances as plain data and validates that against its own type.
 """
 
 from __future__ import annotations
@@ -20,24 +19,28 @@ import collections
 import datetime
 import decimal
 import fractions
-import hashlib
 import ipaddress
 import pathlib
 import uuid
-import weakref
 import zoneinfo
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from itertools import chain, repeat
 from typing import Any, Final
 
 import msgspec
 
-from fencepost._core.load_warnings import warn_after_load
 from fencepost._core.serialization import instances, orm_rows
-from fencepost._core.serialization.call_keys import function_name
-from fencepost._core.serialization.columns import Column, is_table, map_cells, map_groups
+from fencepost._core.serialization.classes import Classes
+from fencepost._core.serialization.columns import (
+    Column,
+    UnstorableAttribute,
+    is_table,
+    map_cells,
+    map_groups,
+    positions,
+)
 from fencepost._core.serialization.dates import Standard, replaced_class
-from fencepost._core.serialization.hints import declared_types, field_names
+from fencepost._core.serialization.hints import field_names
 from fencepost._core.serialization.values import LossLog, to_standard
 
 _PARSED_TYPES: Final = (
@@ -63,12 +66,6 @@ _BY_TAG: Final[dict[str, Any]] = {
 _SCALARS: Final = frozenset({type(None), bool, float, str, bytes})
 _MAX_FIELDS: Final = 64
 _decode_uuids: Final = msgspec.msgpack.Decoder(list[uuid.UUID]).decode
-_learned: weakref.WeakValueDictionary[tuple[bytes, str], type] = weakref.WeakValueDictionary()
-"""The undeclared classes that this process has encoded, by schema and dotted name."""
-
-
-class UnstorableAttribute(TypeError):
-    """An attribute of an ORM row has a value that no reader could rebuild."""
 
 
 class ExactFormat:
@@ -77,27 +74,16 @@ class ExactFormat:
     Args:
         annotation: The declared type.
         convert: Validates plain data that was written with another schema.
-        losses: Receives the parts that even this format changes.
-        learn: Also encode undeclared classes. Another process can decode such a value only after it
-            has encoded that class itself, so this suits only values that can be loaded again.
+        losses: Receives the parts that this format changes to equal or default values.
     """
 
     def __init__(
-        self,
-        annotation: Any,
-        convert: Callable[[Any], Any],
-        losses: LossLog,
-        *,
-        learn: bool = False,
+        self, annotation: Any, convert: Callable[[Any], Any], losses: LossLog | None = None
     ) -> None:
-        self.learn, self.losses = learn, losses
-        types = list(declared_types(annotation))
+        self.report = losses.report if losses else lambda _: None
+        self._classes = Classes(annotation)
         self._convert = convert
-        self._schema = hashlib.sha256(repr([name for name, _ in types]).encode()).digest()[:8]
-        self._declared = {cls for _, cls in types}
-        self._classes: dict[str, Any] = {}
-        self.is_open = Any in self._declared
-        """Whether some part of a value has no declared type."""
+        self._schema = self._classes.schema
 
     def encode(self, value: Any) -> bytes:
         """Serialize a value. It raises TypeError for a class that a reader could not rebuild."""
@@ -120,44 +106,15 @@ class ExactFormat:
             raise ValueError(f"malformed value: {error!r}") from error
 
     def name_of(self, cls: Any) -> str:
-        """Return the stored name of a class. With ``learn``, permit an undeclared one."""
-        if self._find_class(cls.__qualname__) is cls:
-            return str(cls.__qualname__)
-        name = function_name(cls)
-        if issubclass(cls, tuple):  # No fingerprint covers the order of its fields.
-            name += f"({', '.join(getattr(cls, '_fields', ()))})"
-        if self.learn and (self._schema, name) not in _learned:
-            _learned.setdefault((self._schema, name), cls)
-            warn_after_load(
-                "a cached function returned a %s, which its return annotation does not declare at "
-                "run time; each process must load one such value before it can read cached ones",
-                name,
-            )
-        if not self.learn or _learned.get((self._schema, name)) is not cls:
-            raise TypeError(f"{name} is not part of the declared type")
-        return name
+        """Return the stored name of a declared class."""
+        if self._classes.declared(cls.__qualname__) is not cls:
+            raise TypeError(f"{cls.__qualname__} is not part of the declared type")
+        return str(cls.__qualname__)
 
     def _class_named(self, name: str) -> Any:
-        cls = _learned.get((self._schema, name)) or self._find_class(name)
-        if cls is None:
+        if (cls := self._classes.declared(name)) is None:
             raise TypeError(f"{name} is not part of the declared type")
         return cls
-
-    def _find_class(self, name: str) -> Any:
-        """Return the one permitted class with this name, or None.
-
-        The module is not part of the name, because a script's module has a different name in a
-        process that imports it.
-        """
-        if name not in self._classes:
-            candidates = self._declared - {Any} | {str}
-            while candidates:
-                if matches := [cls for cls in candidates if cls.__qualname__ == name]:
-                    if len(matches) == 1:
-                        self._classes[name] = matches[0]
-                    break
-                candidates = {sub for cls in candidates for sub in type.__subclasses__(cls)}
-        return self._classes.get(name)
 
 
 class _Encoder:
@@ -182,7 +139,7 @@ class _Encoder:
 
     def _row_entries(self, cls: Any, rows: Column) -> Iterable[Any]:
         fields = [name for name in field_names(cls) or () if not name.startswith("__")]
-        persistent, attributes = zip(*(orm_rows.split(row, fields) for row in rows), strict=True)
+        persistent, attributes = orm_rows.split_all([*rows], fields)
         if hasattr(cls, "model_validate"):
             for row, state in zip(rows, attributes, strict=True):
                 state.update(instances.model_state(row))
@@ -254,17 +211,13 @@ class _Encoder:
             return map(self._row_node, values)
         if row_tag := orm_rows.result_row_tag(kind):
             return self._tagged(row_tag, list(map(orm_rows.split_result_row, values)))
-        if kind.__module__.startswith("sqlalchemy.") and (
-            base := instances.container_base(values[0])
-        ):  # An example is the list of a relationship.
+        if base := orm_rows.tracked_base(kind):
             return self.nodes(list(map(base, values)))
         if field_names(kind) is None:
             standard = list(map(to_standard, values))
-            if self._format.learn and issubclass(kind, Mapping) and not issubclass(kind, dict):
-                standard = list(map(dict, values))  # An example is SQLAlchemy's RowMapping.
             if None not in standard:
                 if not (issubclass(kind, uuid.UUID) or replaced_class(kind)):
-                    self._format.losses.report([(values[0], standard[0])])
+                    self._format.report([(values[0], standard[0])])
                 return self.nodes(standard)
         return self._instance_nodes(kind, values)
 
@@ -274,19 +227,11 @@ class _Encoder:
         return [(tag, *row) for row in map_cells(self.nodes, rows)]
 
     def _instance_nodes(self, cls: Any, values: Column) -> Iterable[Any]:
-        is_container = instances.container_base(values[0]) is not None
+        if instances.container_base(values[0]) and instances.has_hidden_state(values[0]):
+            raise TypeError(f"{cls.__name__} cannot be rebuilt")
         contents, attributes = instances.split(cls, values)
-        nodes = self.nodes(contents)
-        try:
-            if is_container and instances.has_hidden_state(values[0]):
-                raise TypeError(f"{cls.__name__} cannot be rebuilt")
-            attributes = self._attributes(cls, attributes)
-            return zip(repeat("instance"), repeat(self._format.name_of(cls)), nodes, attributes)
-        except TypeError:
-            if not is_container or contents[0] is None or not self._format.learn:
-                raise
-            self._format.losses.report([(values[0], contents[0])])
-            return nodes
+        parts = self.nodes(contents), self._attributes(cls, attributes)
+        return zip(repeat("instance"), repeat(self._format.name_of(cls)), *parts)
 
     def _attributes(self, cls: Any, attributes: Column) -> Column:
         """Encode attributes. An excluded field that cannot be stored gets its default."""
@@ -297,7 +242,7 @@ class _Encoder:
                     try:
                         self.nodes([state.get(name)])
                     except TypeError:
-                        self._format.losses.report([(state[name], None)])
+                        self._format.report([(state[name], None)])
                         state[name] = field.get_default(call_default_factory=True)
         return self.nodes(attributes)
 
@@ -324,8 +269,16 @@ class _Decoder:
             for row, attributes in zip(self._rows, self.values(nodes), strict=True):
                 row.update(instances.as_plain(None, attributes))
         else:
-            self._rows = [orm_rows.create(self._class_named(name)) for name in names]
-            orm_rows.fill(list(zip(self._rows, persistent, self.values(nodes), strict=True)))
+            self._rows = [orm_rows.creator(self._class_named(name))() for name in names]
+            attributes = self.values(nodes)
+            for row, stored in zip(self._rows, attributes, strict=True):
+                for name in [name for name in stored if name.startswith("__pydantic_")]:
+                    object.__setattr__(row, name, stored.pop(name))
+            related = []
+            for indexes in positions(names).values():
+                columns = (self._rows, persistent, attributes)
+                related += orm_rows.fill(*[[column[n] for n in indexes] for column in columns])
+            orm_rows.set_relationships(related)
 
     def _values_of(self, tag: Any, nodes: Column) -> Iterable[Any]:
         if tag is None:

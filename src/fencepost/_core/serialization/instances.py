@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import collections
 import copy
-import datetime
-import decimal
 import enum
-import uuid
-import zoneinfo
 from collections.abc import Callable, Iterable
-from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
-from fencepost._core.serialization.columns import Column, map_cells, map_groups
-from fencepost._core.serialization.dates import Standard
+from fencepost._core.serialization.columns import Column
 from fencepost._core.serialization.hints import field_names, pydantic_v1_problem
 
 SCALAR_BASES: Final[dict[Any, Callable[[Any], Any]]] = {
@@ -25,9 +19,6 @@ SCALAR_BASES: Final[dict[Any, Callable[[Any], Any]]] = {
     int: int.__int__,
     float: float.__float__,
 }
-_IMMUTABLE: Final = frozenset(
-    {type(None), bool, int, float, str, bytes, uuid.UUID, decimal.Decimal, Standard.date}
-)
 _PYDANTIC_STATE: Final = "__pydantic_"
 
 
@@ -73,37 +64,6 @@ def build(cls: Any, contents: Column, attributes: Column) -> Column:
             for name, value in state.items():
                 assign(record, name, value)
     return records
-
-
-def copy_all(values: Column) -> Column:
-    """Return what decoding the stored values would return, without parsing immutable parts again.
-
-    Raises:
-        TypeError: Storage may change a part, so the caller must decode instead.
-    """
-    if _IMMUTABLE.issuperset(map(type, values)):
-        return values
-    return map_groups(_copies, list(map(type, values)), values)
-
-
-def _copies(cls: Any, values: Column) -> Iterable[Any]:
-    if cls in _IMMUTABLE or issubclass(cls, enum.Enum):
-        return values
-    if cls is Standard.datetime and all(
-        type(zone) is zoneinfo.ZoneInfo or zone is None or zone is datetime.UTC
-        for zone in [at.tzinfo for at in values]
-    ):
-        return values
-    if cls in (list, tuple, set, dict):
-        flat = _IMMUTABLE.issuperset(map(type, chain.from_iterable(values)))
-        if cls is not dict:
-            return map(cls, values if flat else map_cells(copy_all, values))
-        if flat:
-            return map(dict, map(zip, values, map_cells(copy_all, list(map(dict.values, values)))))
-    if field_names(cls) is None or hasattr(cls, "__mapper__"):
-        raise TypeError(f"a {cls.__name__} must be decoded")
-    contents, attributes = split(cls, values)
-    return build(cls, contents, copy_all(attributes))
 
 
 def _build_instance(cls: Any, content: Any, attributes: dict[str, Any]) -> Any:

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
+import operator
 import sys
 import types
-import weakref
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any, ClassVar, Final
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import repeat
+from typing import Any, Final
 
 from fencepost._core import undocumented
-from fencepost._core.load_warnings import warn_after_load
+from fencepost._core.serialization.columns import Inexact
 from fencepost._core.serialization.partial_rows import (
     default_columns,
     omitted_by_copy,
@@ -30,8 +30,6 @@ RESULT_ROWS: Final = {
     "sqlite3.Row": ("sqlite3", "Row"),
 }
 _BOOKKEEPING: Final = ("_sa_", "_AssociationProxy")
-_checked_mappers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-log = logging.getLogger("fencepost")
 
 
 def mapper_of(cls: Any) -> Any:
@@ -79,15 +77,26 @@ def split_result_row(row: Any) -> tuple[Any, ...]:
     return undocumented.column_names(row), *row
 
 
+def split_result_rows(rows: list[Any]) -> tuple[str, list[Any], list[Any]]:
+    """Return the tag of result rows of one class, the column names of each, and the values of each."""
+    if tag := result_row_tag(type(rows[0])):
+        return tag, [*map(undocumented.column_names, rows)], [*map(tuple, rows)]
+    return "RowMapping", [*map(tuple, rows)], [tuple(row.values()) for row in rows]
+
+
 def build_result_row(tag: str, names: tuple[str, ...], *values: Any) -> Any:
     """Rebuild a result row. It raises LookupError if the application does not use its library."""
     if len(names) != len(values):
         raise ValueError("a row needs one name per value")
-    return _result_row_factory(tag, names)(values)
+    return result_row_factory(tag, names)(values)
 
 
 @functools.lru_cache(maxsize=1024)
-def _result_row_factory(tag: str, names: tuple[str, ...]) -> Any:
+def result_row_factory(tag: str, names: tuple[str, ...]) -> Any:
+    """Return what builds a result row from the tuple of its values."""
+    if tag == "RowMapping":
+        build = result_row_factory("Row", names)
+        return lambda values: build(values)._mapping  # noqa: SLF001 (it is documented)
     library = sys.modules[RESULT_ROWS[tag][0]]
     if tag == "Row":
         return library.result_tuple(names)
@@ -139,13 +148,12 @@ def is_pristine(state: Any) -> bool:
     return bool(columns - state.dict.keys() <= state.expired_attributes)
 
 
-def split(row: Any, fields: Collection[str]) -> tuple[bool, dict[str, Any]]:
-    """Return whether the row is in the database, and its loaded attributes.
+def split(row: Any, fields: Collection[str]) -> dict[str, Any]:
+    """Return the loaded attributes of a row.
 
     Expired columns and the class's declared ``fields`` are loaded first, if the session allows it.
     """
     from sqlalchemy.exc import InvalidRequestError
-    from sqlalchemy.ext.mutable import Mutable
     from sqlalchemy.orm.collections import collection_adapter
 
     state = getattr(row, STATE)
@@ -162,59 +170,83 @@ def split(row: Any, fields: Collection[str]) -> tuple[bool, dict[str, Any]]:
     for name, value in vars(row).items():
         if name in links and links[name].uselist:
             attributes[name] = list(collection_adapter(value))
-        elif isinstance(value, Mutable) and isinstance(value, dict | list | set):
-            attributes[name] = next(c for c in (dict, list, set) if isinstance(value, c))(value)
+        elif base := tracked_base(type(value)):
+            attributes[name] = base(value)
         elif not name.startswith(_BOOKKEEPING):
             attributes[name] = value
-    return state.has_identity, attributes
+    return attributes
 
 
-def create(cls: Any) -> Any:
-    """Return an empty row without running its constructor, as a query does."""
+def split_all(rows: list[Any], fields: Collection[str]) -> tuple[list[bool], list[dict[str, Any]]]:
+    """Apply ``split`` to rows of one class. Rows that hold exactly their columns are just copied."""
+    mapper = mapper_of(type(rows[0]))
+    if names := [link.key for link in mapper.relationships if link.lazy == "dynamic"]:
+        raise Inexact(
+            f'the lazy="dynamic" relationship {mapper.class_.__name__}.{names[0]} would look empty '
+            'outside a session; use the row\'s id or columns, or declare it as lazy="write_only"'
+        )
+    columns = default_columns(mapper)[0]
+    attributes = [*map(dict.copy, map(vars, rows))]
+    states = [*map(dict.pop, attributes, repeat(STATE), repeat(None))]
+    if None in states:
+        raise Inexact("a row from model_construct() cannot be rebuilt")
+    if not columns.issuperset(fields) or not all(
+        map(operator.eq, map(dict.keys, attributes), repeat(columns))
+    ):
+        attributes = [split(row, fields) for row in rows]
+    return [state.key is not None for state in states], attributes
+
+
+@functools.lru_cache(maxsize=1024)
+def tracked_base(cls: Any) -> Any:
+    """Return the builtin class that one of SQLAlchemy's stands for, such as a relationship's list."""
+    if not any(str(base.__module__).startswith("sqlalchemy.") for base in cls.__mro__):
+        return None
+    return next((base for base in (dict, list, set, str) if issubclass(cls, base)), None)
+
+
+def creator(cls: Any) -> Callable[[], Any]:
+    """Return what makes an empty row without running its constructor, as a query does."""
     mapper = mapper_of(cls)
     mapper.registry.configure(cascade=True)
-    return mapper.class_manager.new_instance()
+    return mapper.class_manager.new_instance  # type: ignore[no-any-return]
 
 
-def fill(rows: list[tuple[Any, bool, dict[str, Any]]]) -> None:
-    """Give empty rows what ``split`` returned. The rows may refer to each other."""
+def fill(rows: list[Any], saved: Iterable[bool], attributes: Iterable[Any]) -> list[Any]:
+    """Give empty rows of one class what ``split_all`` returned, except their relationships.
+
+    Returns:
+        The argument of ``set_relationships``, which must wait until all rows have their columns.
+    """
     from sqlalchemy.orm import make_transient_to_detached
 
+    from fencepost._core.serialization.detached_rows import RebuiltState
+
+    mapper = mapper_of(type(rows[0]))
+    links, columns = dict(mapper.relationships.items()), {*mapper.column_attrs.keys()}
+    key_names = [mapper.get_property_by_column(column).key for column in mapper.primary_key]
+    key_class = mapper.identity_key_from_primary_key(())[0]
+    trackers = undocumented.mutable_trackers(mapper)
     related = []
-    for row, _, attributes in rows:
-        links = mapper_of(type(row)).relationships
-        for name, value in attributes.items():
-            if name in links:
-                related.append((row, links[name], value))
-            elif name.startswith("__pydantic_"):
-                object.__setattr__(row, name, value)
+    for row, is_saved, stored in zip(rows, saved, attributes, strict=True):
+        names = tuple(stored)
+        if links:
+            related += [(row, links[name], stored.pop(name)) for name in links.keys() & names]
+        row.__dict__.update(stored)
+        state = row.__dict__[STATE]
+        for track in trackers:
+            track(state)
+        if is_saved:  # Reading an unloaded relationship now raises instead of looking empty.
+            if stored.keys() >= columns:
+                state.key = key_class, tuple(map(stored.get, key_names)), None
             else:
-                vars(row)[name] = value
-    _set_relationships(related)
-    for row, persistent, attributes in rows:
-        if persistent:  # Reading an unloaded relationship now raises instead of looking empty.
-            make_transient_to_detached(row)
-            state = getattr(row, STATE)
-            state.fencepost_changes = _UnsavedChanges(type(row), state.committed_state)
-            state.fencepost_stored = tuple(attributes)
-            _warn_of_dynamic_relationships(state.mapper)
+                make_transient_to_detached(row)
+            state.__class__ = RebuiltState
+            state.fencepost_stored = names
+    return related
 
 
-def _warn_of_dynamic_relationships(mapper: Any) -> None:
-    """Log once per class that such a relationship of a detached row is empty, and does not raise."""
-    if mapper in _checked_mappers:
-        return
-    _checked_mappers.add(mapper)
-    if names := [link.key for link in mapper.relationships if link.lazy == "dynamic"]:
-        warn_after_load(
-            'a %s row from a cache or a job belongs to no session, so its lazy="dynamic" '
-            "relationships (%s) look empty; query those rows by this row's id instead",
-            mapper.class_.__name__,
-            ", ".join(names),
-        )
-
-
-def _set_relationships(related: list[tuple[object, Any, object]]) -> None:
+def set_relationships(related: list[tuple[object, Any, object]]) -> None:
     """Set each row's relationship. Sets and dicts come last, because their keys can read the others."""
     from sqlalchemy.orm.attributes import set_committed_value
 
@@ -231,33 +263,3 @@ def _set_relationships(related: list[tuple[object, Any, object]]) -> None:
                 set_committed_value(row, link.key, value)
     for row, link, value in keyed:
         set_committed_value(row, link.key, value)
-
-
-class _UnsavedChanges:
-    """Logs one warning per class if a rebuilt row is collected with changes that nothing saved.
-
-    Code that changes a function's result and commits would otherwise lose its write silently once
-    the function is cached. Attaching the row to the session is no remedy, because later queries of
-    that session would then return the cached columns.
-
-    Args:
-        cls: The row's class.
-        changes: SQLAlchemy's record of the changed attributes, which a flush empties.
-    """
-
-    __slots__ = ("_changes", "_class")
-    _reported: ClassVar[set[type]] = set()
-
-    def __init__(self, cls: type, changes: dict[str, Any]) -> None:
-        self._class, self._changes = cls, changes
-
-    def __del__(self) -> None:
-        if self._changes and self._class not in self._reported:
-            self._reported.add(self._class)
-            log.warning(
-                "a copy of a %s row was discarded with changes to %s. A row from a cache or a job "
-                "belongs to no session, so commit() does not save it unless it was added or "
-                "merged; query the session for a row that you want to change",
-                self._class.__name__,
-                ", ".join(sorted(self._changes)),
-            )

@@ -1,9 +1,4 @@
-"""Check what serialization does to a user's value.
-
-Caches and jobs follow one rule. A value that plain msgpack would change is stored in the exact format
-if its declared type allows that. Any remaining change is logged once. Only a value that no format
-can hold is refused.
-"""
+"""Measure a value, visit its parts, and compare it with what a format has made of it."""
 
 from __future__ import annotations
 
@@ -40,6 +35,7 @@ _BUILTIN: Final = _LEAVES - {uuid.UUID} | {*CONTAINERS}
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
 _MAX_DEPTH: Final = 200
 _FEW_PARTS: Final = 24
+_SMALL_VALUE: Final = 100
 _MAX_PARTS: Final = 4_000_000
 _TO_STANDARD: Final[dict[Any, Callable[[Any], Any]]] = {
     uuid.UUID: lambda value: uuid.UUID(int=value.int),
@@ -74,11 +70,13 @@ def minimum_size(value: Any) -> int:
     return measure(value)[0]
 
 
-def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, Set[Any]]:
+def measure(
+    value: Any, *, keeps_references: bool = False, only: Set[Any] | None = None
+) -> tuple[int, Set[Any]]:
     """Return ``minimum_size``, and the classes that it has met. ``object`` stands for unvisited parts.
 
     Each level of builtin data is measured at C speed. ``keeps_references`` is for a format such as
-    pickle, which stores a shared container only once.
+    pickle, which stores a shared container only once. The walk ends at a class outside ``only``.
     """
     if (size := _small_plain_size(value)) is not None and not keeps_references:
         return size, PLAIN_TYPES
@@ -90,6 +88,8 @@ def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, Set[Any
     for _ in range(_MAX_DEPTH):
         kinds = set(map(type, level))
         met |= kinds
+        if only is not None and not kinds <= only:
+            return size, met
         if not kinds <= _BUILTIN:
             level = [part if type(part) in _BUILTIN else _as_builtin(part) for part in level]
             kinds = set(map(type, level))
@@ -108,6 +108,26 @@ def measure(value: Any, *, keeps_references: bool = False) -> tuple[int, Set[Any
             # The referents of a dict include its keys only sometimes, so a sum could be too large.
             return max(size, key_size), met
     return size if keeps_references else max(size, _expanded_size(value)), {object}
+
+
+def plain_size(value: Any) -> int | None:
+    """Return ``minimum_size`` if msgpack changes nothing in a value. Otherwise return None early."""
+    if (size := _small_plain_size(value)) is not None:
+        return size
+    size, kinds = measure(value, only=PLAIN_TYPES)
+    return size if kinds <= PLAIN_TYPES else None
+
+
+def has_few_parts(value: Any) -> bool:
+    """Return whether a value is too small to gain from being handled by column."""
+    parts = [value]
+    for part in parts:
+        contents = getattr(part, "__dict__", part) if field_names(type(part)) else part
+        if isinstance(contents, CONTAINERS):
+            if len(parts) + len(contents) > _SMALL_VALUE:
+                return False
+            parts += contents.values() if isinstance(contents, dict) else contents
+    return True
 
 
 def _small_plain_size(value: Any) -> int | None:
@@ -294,14 +314,18 @@ class LossLog:
                 )
 
 
-def differences(original: Any, copy: Any) -> list[tuple[Any, Any]]:
-    """Return the pairs of parts in which ``copy`` differs from ``original`` in value or type."""
-    try:
-        # Version 2 of marshal compares builtin data by exact type at C speed. Nothing is loaded.
-        if type(original) is type(copy) and marshal.dumps(original, 2) == marshal.dumps(copy, 2):
+def differences(original: Any, copy: Any, kinds: Set[Any] | None = None) -> list[tuple[Any, Any]]:
+    """Return the pairs of parts in which ``copy`` differs from ``original`` in value or type.
+
+    ``kinds`` is what ``measure`` has met in the original, if the caller has that.
+    """
+    with contextlib.suppress(ValueError):
+        # Version 2 of marshal compares builtin data at C speed, but takes any buffer for bytes.
+        is_alike = type(original) is type(copy) and marshal.dumps(original, 2) == marshal.dumps(
+            copy, 2
+        )
+        if is_alike and (kinds or measure(original, only=_BUILTIN)[1]) <= _BUILTIN:
             return []
-    except ValueError:
-        pass
     comparison = _Comparison()
     try:
         comparison.compare([original], [copy])

@@ -1,0 +1,98 @@
+"""Name an application's classes in a stored value, and find them again without importing anything."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import hashlib
+import sys
+import weakref
+from typing import Any, Final
+
+import msgspec
+
+from fencepost._core.serialization.call_keys import function_name
+from fencepost._core.serialization.hints import declared_types, field_names, fields_fingerprint
+
+Name = tuple[str, str, bytes, bool]
+"""A class's qualified name, its dotted name, a hash of its fields, and whether the type declares it."""
+
+_stored: Final[weakref.WeakValueDictionary[tuple[str, bytes], type]] = weakref.WeakValueDictionary()
+_layout: Final = functools.lru_cache(maxsize=1024)(fields_fingerprint)
+
+
+class Classes:
+    """The classes that the values of one declared type may have.
+
+    They are the declared classes and their subclasses, the classes that this process has stored, and
+    the data classes of the modules that it has imported. Data cannot name any other class.
+
+    Attributes:
+        schema: A hash of the declared type.
+        is_open: Whether some part of a value has no declared type.
+    """
+
+    def __init__(self, annotation: Any) -> None:
+        types = list(declared_types(annotation))
+        self.schema = hashlib.sha256(repr([name for name, _ in types]).encode()).digest()[:8]
+        self._declared = {cls for _, cls in types}
+        self._by_name: dict[str, Any] = {}
+        self._latest: dict[tuple[str, bytes], type] = {}
+        self.is_open = Any in self._declared
+
+    def name(self, cls: Any) -> Name:
+        """Return the stored name of a class. From now on, that name finds this class."""
+        qualname = cls.__qualname__
+        name = qualname, function_name(cls), _layout(cls), self.declared(qualname) is cls
+        _stored.setdefault(name[1:3], cls)
+        self._latest[name[1:3]] = cls
+        return name
+
+    def find(self, name: Name) -> Any:
+        """Return the class with a stored name, or raise LookupError."""
+        qualname, dotted, layout, is_declared = name
+        if (cls := self._latest.get((dotted, layout))) is not None:
+            return cls
+        cls = self.declared(qualname) if is_declared else None
+        if cls is None or _layout(cls) != layout:
+            cls = _imported(qualname, dotted)
+        if cls is None or _layout(cls) != layout:
+            cls = _stored[dotted, layout]
+        return cls
+
+    def declared(self, qualname: str) -> Any:
+        """Return the one declared class or subclass with this name, or None.
+
+        The module is not part of the name, because a script's module has a different name in a
+        process that imports it.
+        """
+        if qualname not in self._by_name:
+            candidates = self._declared - {Any} | {str}
+            while candidates:
+                if matches := [cls for cls in candidates if cls.__qualname__ == qualname]:
+                    if len(matches) == 1:
+                        self._by_name[qualname] = matches[0]
+                    break
+                candidates = {sub for cls in candidates for sub in type.__subclasses__(cls)}
+        return self._by_name.get(qualname)
+
+
+def _imported(qualname: str, dotted: str) -> Any:
+    """Return a data class of a module that is already imported, or else None."""
+    for module in (dotted.removesuffix(f".{qualname}"), "__main__"):
+        found: Any = sys.modules.get(module)
+        for part in qualname.split("."):
+            found = getattr(found, "__dict__", {}).get(part)  # getattr() could import a module.
+        if isinstance(found, type) and _only_holds_data(found) and function_name(found) == dotted:
+            return found
+    return None
+
+
+def _only_holds_data(cls: Any) -> bool:
+    """Return whether a class is a record or an enum, and runs no code when it is built or freed."""
+    if hasattr(cls, "__del__") or (
+        issubclass(cls, msgspec.Struct) and hasattr(cls, "__post_init__")
+    ):
+        return False
+    is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
+    return is_named_tuple or issubclass(cls, enum.Enum) or field_names(cls) is not None
