@@ -535,7 +535,7 @@ def test_write_through_does_not_hide_a_time_limit_during_its_last_call(client, m
         client.cache("users").write_through(1, "Ann", lambda _: None)
 
 
-def test_failed_query_is_raised_only_while_the_save_is_uncommitted(client, session):
+def test_failed_query_does_not_hide_that_the_value_was_saved(client, session):
     cache = client.cache("users", type=WithTeam, intent=600)
     session.execute(sa.text("DROP TABLE team"))
     row = session.get(PlainUser, 1)
@@ -545,8 +545,7 @@ def test_failed_query_is_raised_only_while_the_save_is_uncommitted(client, sessi
         end()
 
     assert cache.write_through(1, row, lambda _: save(session.commit)).reason == "refused"
-    with pytest.raises(sa.exc.OperationalError):
-        cache.write_through(1, row, lambda _: save(session.flush))
+    assert cache.write_through(1, row, lambda _: save(session.flush)).reason == "uncommitted"
 
 
 def test_value_without_rows_is_not_searched(monkeypatch):

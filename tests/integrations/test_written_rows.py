@@ -82,15 +82,14 @@ def cache(async_client):
     return async_client.cache("articles", type=Article, ttl=3600, intent=600)
 
 
-@pytest.mark.parametrize("end", ["flush", "commit"])
 @pytest.mark.parametrize("returns_row", [False, True])
-async def test_row_with_an_expired_column_is_not_cached(cache, session, end, returns_row):
+async def test_row_with_an_expired_column_is_not_cached(cache, session, returns_row):
     article = await session.get(Article, 1)
     await cache.set(1, article)
 
     async def save(_):
         article.title = "new"
-        await getattr(session, end)()
+        await session.commit()
         return Loaded(article) if returns_row else None
 
     result = await cache.write_through(1, None if returns_row else article, save)
@@ -204,12 +203,12 @@ def test_advice_gets_a_row_cached_with_its_relationship(
     cache = client.cache("articles", codec=codec, ttl=3600, intent=600)
 
     def create(id, names):
-        with Session(engine) as session, session.begin():
+        with Session(engine, expire_on_commit=False) as session:
             article = Article(id=id, title="new", author=session.get(Author, 1))
 
             def save(article):
                 session.add(article)
-                session.flush()
+                session.commit()
                 session.expire(article, ["updated_at"])
                 if names == []:
                     session.expunge_all()  # Encoding would load the column from the session.

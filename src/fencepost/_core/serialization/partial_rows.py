@@ -92,7 +92,7 @@ def warn_of_missing_columns(state: Any) -> None:
     names += [link.key for link in mapper.relationships if _needs_refresh(state, link)]
     warn_after_load(
         "a %s row for a cache or a job lacks the columns %s, as it can after a flush or a commit. "
-        "Its copies can raise for them, and write_through does not cache it; flush, and then call "
+        "Its copies can raise for them, and write_through does not cache it; after that step, call "
         "session.refresh(row, %s), with await on an AsyncSession. "
         "Also load any relationship that it lacks and its readers use",
         state.class_.__name__,
