@@ -125,6 +125,15 @@ def read_entry(text: str) -> Entry:
     return read_change(change), (int(epoch), int(seq))
 
 
+def expects_effect(entry: str) -> bool | None:
+    """Return whether the cache expects an entry to change its rows, or None if it cannot know.
+
+    set.lua notes that with zeros before the sequence number, which 1.5.0 reads as the same number.
+    """
+    seq = entry.rpartition(".")[2]
+    return None if seq.startswith("00") else not seq.startswith("0")
+
+
 def by_user(flat: list[bytes], parse: Callable[[str], T]) -> dict[str, T]:
     """Parse a reply in which users' fields alternate with their values."""
     pairs = zip(flat[::2], flat[1::2], strict=True)

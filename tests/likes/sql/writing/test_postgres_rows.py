@@ -125,13 +125,13 @@ def test_database_sees_one_new_row_at_a_time(client, engine, protected, migratio
     assert (column(engine, "SELECT n FROM seen ORDER BY n") == [*USERS]) is protected
 
 
-def test_time_passes_through_its_type(client, engine, protected):
+def test_time_passes_through_its_type(client, engine):
     table = likes.to_metadata(copy := sa.MetaData())
     table.c.liked_at.type = Shifted()
     store = SqlLikes(engine, item=posts.to_metadata(copy).c.id, likes=table, count=None)
     store.create_tables()
     save(client.likes("posts", store=store), True)
-    assert (len(column(engine, "SELECT DISTINCT liked_at FROM likes")) == 1) is protected
+    assert len(column(engine, "SELECT DISTINCT liked_at FROM likes")) == 1
 
 
 @pytest.mark.parametrize(

@@ -277,7 +277,7 @@ def test_unsupported_statement_is_tried_once(engine, cause):
     store = make_store(engine, where={"kind": Kind.up}, values=values)
     for seq in (1, 2, 3):
         assert store.commit(*claim(seq, user=seq)).changed == 1
-    assert (state(engine)[0], len(errors)) == (3, 1)
+    assert (state(engine)[0], len(errors)) == (3, cause != "trigger")
 
 
 def test_custom_type_and_callable_parameter_run_for_each_like(engine):

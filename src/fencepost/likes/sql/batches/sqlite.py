@@ -131,10 +131,16 @@ class SqliteBatches:
         ]
         return connection.execute(self._delete, parameters).rowcount
 
-    def add_to_counts(self, connection: Connection, counts: Counts, deltas: Numbers) -> None:
-        """Add to the counts of each item."""
-        values = _encode(connection, [counts.item], [(item, *row) for item, row in deltas.items()])
-        if connection.execute(_count_update(counts), values).rowcount < len(deltas):
+    def read_counts(self, connection: Connection, counts: Counts, items: Sequence[Id]) -> Numbers:
+        """Return the counts of locked items."""
+        values = _encode(connection, [counts.item], zip(items))
+        rows = msgspec.json.decode(connection.execute(_count_query(counts), values).scalar_one())
+        return {items[index]: row for index, row in rows if row}
+
+    def write_counts(self, connection: Connection, counts: Counts, numbers: Numbers) -> None:
+        """Set the counts of each item."""
+        values = _encode(connection, [counts.item], [(item, *row) for item, row in numbers.items()])
+        if connection.execute(_count_update(counts), values).rowcount < len(numbers):
             raise NoEffect(counts.item.table)
 
     def write_versions(self, connection: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
@@ -159,15 +165,22 @@ def _for_pairs(tables: LikeTables, query: Select[Any]) -> Any:
 
 
 @functools.lru_cache(maxsize=256)
+def _count_query(counts: Counts) -> Any:
+    row = select(func.json_array(*counts.columns)).where(counts.item == _field(0)).correlate(_ROWS)
+    found = func.json_array(_ROWS.c.key, func.json(row.scalar_subquery()))
+    return select(func.json_group_array(found))
+
+
+@functools.lru_cache(maxsize=256)
 def _count_update(counts: Counts) -> Any:
-    deltas = [_field(n + 1).label(f"delta{n}") for n in range(len(counts.columns))]
+    numbers = [_field(n + 1).label(f"number{n}") for n in range(len(counts.columns))]
     # The limit keeps the subquery separate, so that SQLite can index it. Joined directly, the JSON
     # may be read again for each row of the table.
-    given = select(_field(0).label("id"), *deltas).limit(-1).subquery("deltas")
+    given = select(_field(0).label("id"), *numbers).limit(-1).subquery("numbers")
     return (
         update(counts.item.table)
         .where(counts.item == given.c.id)
-        .values(counts.plus(counts.item.table, [*given.c][1:]))
+        .values(dict(zip(counts.columns, [*given.c][1:], strict=True)))
     )
 
 

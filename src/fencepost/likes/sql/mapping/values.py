@@ -33,6 +33,18 @@ class PerLike:
     compute: Callable[[Connection, Pairs], Sequence[Any]]
 
 
+class NeedsContext(BaseException):
+    """Stands in for the execution context of a default. Any use raises it, past the default's handlers."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(name) if name.startswith("__") else self
+
+
+def python_value(default: Any) -> Any:
+    """Return a column default's constant, or else a function that computes it or raises ``NeedsContext``."""
+    return (lambda: default.arg(NeedsContext())) if default.is_callable else default.arg
+
+
 def resolve(value: Any, item: Column[Any], like_user: Column[Any]) -> Any:
     """Return a ``PerLike`` if an entry of ``values`` depends on the like, and otherwise the entry.
 

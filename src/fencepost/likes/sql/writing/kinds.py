@@ -27,6 +27,7 @@ from fencepost.likes import pending
 from fencepost.likes.records import change_in
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.tables import Keys, LikeTables
+from fencepost.likes.sql.mapping.values import Pairs
 from fencepost.likes.sql.reading.reads import Reads
 from fencepost.likes.sql.writing.rows import (
     BeforeDelete,
@@ -55,7 +56,7 @@ class _Row(NamedTuple):
 class _Plan:
     """The reactions that a batch adds and removes, and the writes that achieve it."""
 
-    changed_users: int = 0
+    unchanged: Pairs = field(default_factory=list)
     added: list[Reaction] = field(default_factory=list)
     removed: list[Reaction] = field(default_factory=list)
     removals: list[Reaction] = field(default_factory=list)
@@ -73,7 +74,8 @@ class _Plan:
         """Plan one user's change, given the user's rows."""
         before = frozenset([kinds.key(row.kind) for row in rows if row.is_reaction])
         after = pending.kinds_in(pending.after(change, before))
-        self.changed_users += before != after
+        if before == after:
+            self.unchanged.append(pair)
         old = [*map(kinds.value, sorted(before - after))]
         self.removed += [(*pair, kind) for kind in old]
         # A reaction that stays is never converted. If it holds the key, SQL rejects the insert.
@@ -116,8 +118,8 @@ class KindWriter(RowWriter):
         self._kinds = kinds
         self._given_kind = bindparam("p_kind", type_=kinds.column.type)
 
-    def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[int, bool]:
-        """Return the number of changes with an effect, and whether the driver confirmed each write."""
+    def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[Pairs, bool]:
+        """Return the pairs whose rows were right already, and whether the driver confirmed each write."""
         tables = self._tables
         keys = tables.keys.read(connection)
         changes = {(item, change.user): change for item, batch in fresh.items() for change in batch}
@@ -128,16 +130,17 @@ class KindWriter(RowWriter):
             plan.include(
                 self._kinds, pair, change_in(change), rows.get(pair, ()), times.get(change.version)
             )
+        counts = self._counts_after(connection, plan.added, plan.removed)
         # Remove first, in case the collation treats an added kind as equal.
         written = [
             self._remove(connection, plan.removals, self._arrays) if plan.removals else 0,
             self._switch(connection, plan.conversions, keys) if plan.conversions else 0,
             self._add(connection, plan.inserts, self._arrays) if plan.inserts else 0,
         ]
-        self._add_to_counts(connection, plan.added, plan.removed)
+        self._write_counts(connection, counts)
         call_hook(connection, tables, plan.added, plan.removed)
         planned = [len(plan.removals), len(plan.conversions), len(plan.inserts)]
-        return plan.changed_users, written == planned
+        return plan.unchanged, written == planned
 
     def _removed_by(self, item: Id, change: Change) -> list[Any]:
         named = [*map(self._kinds.value, pending.steps(change_in(change)))]

@@ -2,6 +2,8 @@
 
 A listener receives the statement. A rule runs once for it. An expression or a policy would not see the
 batch's earlier rows, and a trigger would see its later ones. Likes keep a statement per row for these.
+
+A trigger can also keep the count, so a statement that writes both a like and its count rules one out.
 """
 
 from __future__ import annotations
@@ -15,15 +17,29 @@ from sqlalchemy import (
     Connection,
     FunctionElement,
     ScalarSelect,
+    Text,
     TextClause,
+    bindparam,
+    cast,
+    column,
+    exists,
+    func,
+    literal_column,
+    select,
+    table,
     text,
 )
+from sqlalchemy.dialects.postgresql import OID
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.sql import functions, visitors
 
 from fencepost._core import undocumented
 from fencepost.likes.sql.mapping.effects import qualified_name
 from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.sql import failures
 
+# SQLSTATEs: a rule, a trigger that updates the item, and a deferrable key.
+_LASTING_ERRORS: Final = ("0A", "27", "55000")
 _STATEMENT_EVENTS: Final = (
     "before_execute",
     "after_execute",
@@ -32,8 +48,23 @@ _STATEMENT_EVENTS: Final = (
 )
 _CAN_READ_CATALOGUE: Final = text("""
     SELECT bool_and(has_table_privilege('pg_catalog.pg_' || name, 'SELECT'))
-    FROM unnest(ARRAY['class', 'trigger', 'constraint', 'attrdef', 'depend', 'proc']) name
+    FROM unnest(ARRAY['class', 'trigger', 'constraint', 'attrdef', 'depend', 'proc', 'inherits']) name
 """)
+_TABLE: Final = cast(func.to_regclass(bindparam("of_table", type_=Text())), OID())
+_PARTITIONS: Final = (
+    select(column("inhrelid"))
+    .select_from(table("pg_inherits"))
+    .where(column("inhparent") == _TABLE)
+)
+HAS_TRIGGERS: Final = (
+    exists()
+    .select_from(table("pg_trigger"))
+    .where(
+        literal_column("NOT tgisinternal"),
+        column("tgrelid").in_(_PARTITIONS.union_all(select(_TABLE))),
+    )
+)
+"""Whether the table ``of_table`` or one of its partitions has a trigger. A migration can add one."""
 # Built-in functions have no rows in pg_depend, and volatile ones see the statement's earlier rows.
 _IS_ORDINARY_TABLE: Final = text("""
     SELECT relkind = 'r' AND NOT (relhasrules OR relrowsecurity OR relhassubclass)
@@ -60,9 +91,14 @@ class Observers:
 
     def __init__(self, tables: LikeTables) -> None:
         self._likes = tables.likes
-        varies = any(map(_may_vary, _sql_values(tables)))
-        self._in_definition = varies or _has_own_time_type(tables)
+        self._in_definition = any(map(_may_vary, _sql_values(tables)))
         self._can_read_catalogue: bool | None = None
+
+    def can_read_catalogue(self, connection: Connection) -> bool:
+        """Return whether the role may read the definitions of tables."""
+        if self._can_read_catalogue is None:
+            self._can_read_catalogue = bool(connection.scalar(_CAN_READ_CATALOGUE))
+        return self._can_read_catalogue
 
     def exist(self, connection: Connection) -> bool:
         """Return whether there may be any. A migration can add one, so each call asks the database."""
@@ -70,27 +106,24 @@ class Observers:
             return True
         if undocumented.has_application_listeners(connection, *_STATEMENT_EVENTS):
             return True
-        if self._can_read_catalogue is None:
-            self._can_read_catalogue = bool(connection.scalar(_CAN_READ_CATALOGUE))
-        if not self._can_read_catalogue:
+        if not self.can_read_catalogue(connection):
             return True
         name = qualified_name(connection, self._likes)
         return not connection.scalar(_IS_ORDINARY_TABLE, {"name": name})
 
 
-def _has_own_time_type(tables: LikeTables) -> bool:
-    """Return whether the application defines the type of ``liked_at``, which an array bypasses."""
-    if tables.liked_at is None:
-        return False
-    stored = tables.liked_at.type.dialect_impl(tables.dialect)
-    return not type(stored).__module__.startswith(("sqlalchemy.", "fencepost."))
+def is_lasting(error: DBAPIError) -> bool:
+    """Return whether an error shows that a table needs plain statements."""
+    if failures.is_denied(error):
+        return any(name in str(error.orig) for name in ("pg_trigger", "pg_inherits"))
+    return failures.sqlstate(error).startswith(_LASTING_ERRORS)
 
 
 def _sql_values(tables: LikeTables) -> list[Any]:
     """Return the options' values and the columns' SQL defaults. Those of ``where`` are fixed."""
-    defaults = [each for column in tables.likes.c for each in (column.default, column.onupdate)]
+    defaults = [each for c in tables.likes.c for each in (c.default, c.onupdate)]
     return [
-        *(value for column, value in tables.values.items() if column not in tables.where),
+        *(value for c, value in tables.values.items() if c not in tables.where),
         *tables.on_unlike.values(),
         *(getattr(default, "arg", None) for default in defaults),
     ]

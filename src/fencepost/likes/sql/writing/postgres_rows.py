@@ -37,8 +37,8 @@ class RowArrays:
         if kinds is not None:
             is_boolean = kinds.stored_type is bool
             types.append(Boolean() if is_boolean else array_element_type(kinds.column))
-        if tables.liked_at is not None:
-            types.append(tables.liked_at.type)
+        if tables.clock is not None:
+            types.append(tables.clock.array_type)
         given = unnested("given", {f"p_{n}": type_ for n, type_ in enumerate(types)})
         self._names = [f"given_{column.name}" for column in given.c]
         row = dict(zip(tables.written, given.c, strict=True))
@@ -60,10 +60,11 @@ class RowArrays:
         """Return whether rows can be written without Python code for each of them."""
         computed = [
             tables.has_python_defaults,
+            tables.clock is not None and tables.clock.has_own_type,
             *map(callable, tables.on_unlike.values()),
             *(is_python_default(column.onupdate) for column in tables.likes.c),
         ]
-        return not any(computed) and all(map(fits_array, tables.written))
+        return not any(computed) and all(map(fits_array, tables.identity))
 
     def remove(self, connection: Connection, likes: Sequence[Any]) -> int:
         """Remove likes, and return the number of rows."""

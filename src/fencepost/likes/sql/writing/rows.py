@@ -19,8 +19,9 @@ from fencepost._core.sql_limits import Watched
 from fencepost.errors import Refused
 from fencepost.journal.policy import describe
 from fencepost.likes.sql.batches.sqlite import NotEncodable
+from fencepost.likes.sql.mapping.counts import Numbers
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.mapping.values import PerLike
+from fencepost.likes.sql.mapping.values import Pairs, PerLike
 from fencepost.likes.sql.reading.reads import Reads
 from fencepost.likes.sql.writing.observers import Observers
 from fencepost.likes.sql.writing.postgres_rows import RowArrays
@@ -63,10 +64,10 @@ class RowWriter:
         self._removal = removal.where(tables.is_like)
         has_arrays = reads.postgres is not None and RowArrays.fit(tables)
         self._arrays = RowArrays(tables, self._removal, self._kept) if has_arrays else None
-        self._observers = Observers(tables)
+        self.observers = Observers(tables)
 
-    def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[int, bool]:
-        """Return the number of likes changed, and whether the driver confirmed each write."""
+    def apply(self, connection: Connection, fresh: Changes, times: Times) -> tuple[Pairs, bool]:
+        """Return the pairs whose rows were right already, and whether the driver confirmed each write."""
         tables = self._tables
         changes = {(item, change.user): change for item, batch in fresh.items() for change in batch}
         existing = self._reads.find_likes(connection, [*changes], lock=True)
@@ -75,14 +76,16 @@ class RowWriter:
             pair for pair, change in changes.items() if not change.liked and pair in existing
         ]
         arrays = self._arrays_for(connection, len(added) + len(removed))
+        counts = self._counts_after(connection, added, removed)
         # Remove first, in case the collation treats an added id as equal.
         written = self._remove(connection, removed, arrays) if removed else 0
         new = [(*pair, times.get(changes[pair].version)) for pair in added]
         converted, new = self._convert(connection, new, arrays)
         written += converted + (self._add(connection, new, arrays) if new else 0)
-        self._add_to_counts(connection, added, removed)
+        self._write_counts(connection, counts)
         call_hook(connection, tables, added, removed)
-        return len(added) + len(removed), written == len(added) + len(removed)
+        unchanged = [pair for pair, change in changes.items() if change.liked == (pair in existing)]
+        return unchanged, written == len(added) + len(removed)
 
     def trial_rows(
         self, connection: Connection, item: Id, change: Change, times: Times
@@ -94,7 +97,7 @@ class RowWriter:
 
     def _arrays_for(self, connection: Connection, size: int) -> RowArrays | None:
         """Return the array writer, if it is faster for a batch and has the same effect."""
-        if self._arrays is None or size < ARRAYS_FROM or self._observers.exist(connection):
+        if self._arrays is None or size < ARRAYS_FROM or self.observers.exist(connection):
             return None
         return self._arrays
 
@@ -179,17 +182,29 @@ class RowWriter:
                 return self._reads.sqlite.insert(connection, new)
         return connection.execute(self._insert, self._rows(connection, new)).rowcount
 
-    def _add_to_counts(self, connection: Connection, added: list[Any], removed: list[Any]) -> None:
+    def _counts_after(
+        self, connection: Connection, added: list[Any], removed: list[Any]
+    ) -> Numbers:
+        """Return the counts that change. This must precede the writes, which can fire triggers."""
         counts = self._tables.counts
         if counts is None or not (deltas := self._tables.deltas(added, removed)):
+            return {}
+        if batches := self._reads.sqlite or self._reads.postgres:
+            with contextlib.suppress(NotEncodable):
+                return counts.moved(batches.read_counts(connection, counts, [*deltas]), deltas)
+        return counts.moved(counts.read(connection, deltas), deltas)
+
+    def _write_counts(self, connection: Connection, numbers: Numbers) -> None:
+        counts = self._tables.counts
+        if counts is None or not numbers:
             return
         # One statement for all items cannot compute an on-update value for each.
         batches = self._reads.sqlite or self._reads.postgres
         if batches is not None and not counts.has_python_onupdate:
             with contextlib.suppress(NotEncodable):
-                batches.add_to_counts(connection, counts, deltas)
+                batches.write_counts(connection, counts, numbers)
                 return
-        counts.add(connection, deltas)
+        counts.write(connection, numbers)
 
 
 def call_hook(
