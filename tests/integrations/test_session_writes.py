@@ -489,3 +489,14 @@ async def test_plain_save_of_an_async_cache(
         else:
             session.rollback()
         assert await cache.peek(1) is None
+
+
+def test_waiting_work_does_not_hide_a_session_from_the_next_step(cache, session):
+    def dependency():
+        product = session.get(Product, 1)
+        cache.invalidate(2)
+        return product
+
+    product = contextvars.Context().run(dependency)
+    result = cache.write_through(1, 59, lambda price: setattr(product, "price", price))
+    assert result.reason == "uncommitted"

@@ -22,12 +22,13 @@ from typing import Any, Final
 from weakref import ref
 
 from sqlalchemy import Connection, event
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only as await_only
 
 from fencepost._core import undocumented
 from fencepost._core.aio import clock, running_loop
-from fencepost._transactions.base import Transaction, tick, watching
+from fencepost._transactions.base import Transaction, Work, tick, watching
 from fencepost._transactions.statements import changes_rows, writes
 from fencepost.sql.connections import events
 
@@ -97,6 +98,13 @@ class _Record(Transaction):
         self.last_claim = tick()
         if watching.get():
             self.note_use(wrote=False)
+
+    def after_end(self, work: Work, *, late: bool = False) -> None:
+        token = _claims.set({})  # The work's copy of the context must not keep the claims alive.
+        try:
+            super().after_end(work, late=late)
+        finally:
+            _claims.reset(token)
 
     def end(self, *, committed: bool = False) -> None:
         live.discard(ref(self))
@@ -258,9 +266,12 @@ def of_connection(connection: Connection | None) -> OfConnection | None:
 
 def autocommits(connection: Connection) -> bool:
     """Ask the driver, because an application can also set this mode without SQLAlchemy."""
-    if connection.invalidated or connection.closed:
+    if connection.invalidated:
         return False
-    pooled = connection.connection
+    try:
+        pooled = connection.connection
+    except InvalidRequestError:  # Its own thread has just closed it.
+        return False
     if connection.dialect.name == "sqlite":
         return not getattr(pooled.driver_connection, "in_transaction", True)
     if is_on := getattr(pooled.driver_connection, "get_autocommit", None):  # MySQL's drivers.
