@@ -18,7 +18,7 @@ from fencepost._core.aio import AsyncPort
 from fencepost._core.django import loaded, undocumented
 from fencepost._core.django.connections import django_connections
 from fencepost._core.port import Port
-from fencepost._transactions.base import Transaction, Work
+from fencepost._transactions.base import Transaction, Work, tick
 from fencepost._transactions.statements import writes
 
 _HOOK: Final = "_fencepost_end_hook"
@@ -41,7 +41,10 @@ class OfConnection(Transaction):
 
     Attributes:
         is_atomic: Whether an ``atomic()`` block ends it, and not the application's ``commit()``.
+        last_statement: The ``tick()`` of its last statement.
     """
+
+    last_statement = 0
 
     def __init__(self, connection: Any, *, is_atomic: bool) -> None:
         self.connection = connection
@@ -51,6 +54,7 @@ class OfConnection(Transaction):
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *details: Any) -> Any:
         if self.committed is None:
+            self.last_statement = tick()
             if writes(text := str(sql)):
                 self.note_write()
             else:

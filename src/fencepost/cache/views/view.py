@@ -6,10 +6,13 @@ can read data from before the lease, or data that is never committed. A ``Source
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from fencepost._transactions import django
+from fencepost._transactions.base import tick
 from fencepost._transactions.statements import may_write as may_write
 from fencepost.cache.views import uncommitted
 from fencepost.cache.views.requests import EarlierReads
@@ -83,6 +86,20 @@ class _Combined(SourceView):
         return any(view.has_connection() for view in self._views)
 
 
+class _DjangoWriters(SourceView):
+    """The Django transactions that have written, in a process without the Django integration."""
+
+    def __init__(self, writers: list[django.OfConnection]) -> None:
+        self._writers = writers
+        self._began = tick()
+
+    def age(self) -> float | None:
+        return None
+
+    def has_written(self) -> bool:
+        return any(each.last_statement > self._began for each in self._writers)
+
+
 def combine(views: Iterable[SourceView | None]) -> SourceView | None:
     """Return the view of a loader that uses all of ``views``."""
     found = [view for view in views if view is not None]
@@ -104,6 +121,8 @@ def add_view_provider(provider: Callable[[], SourceView | None]) -> None:
 
 def current_view(explicit: SourceView | None) -> SourceView | None:
     """Return the view of a load that starts here, given the view that its caller passed."""
-    if not _providers:
-        return explicit
-    return combine([explicit, *(provider() for provider in _providers)])
+    if _providers:
+        return combine([explicit, *(provider() for provider in _providers)])
+    if "django.db" in sys.modules and (writers := [t for t in django.of_thread() if t.has_written]):
+        return combine([explicit, _DjangoWriters(writers)])
+    return explicit
