@@ -1,54 +1,38 @@
-"""The async methods make their keys where the tenant is, and use a thread only if they must."""
+"""The async methods make their keys where the tenant is, which is in a thread if the site's code makes them."""
 
 import asyncio
 import functools
 import hashlib
 import inspect
-import logging
-import threading
-from dataclasses import dataclass
-from types import SimpleNamespace
 
-import gevent.local
 import pytest
-from asgiref.local import Local
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
-from django import db
 from django.conf import settings
 from django.core.cache import caches
-from django.db import connection, connections
+from django.db import connection
 from django.utils import translation
 from django.utils.encoding import force_bytes
-from django.utils.functional import SimpleLazyObject, lazy
-from django.utils.module_loading import import_string
-from django.utils.text import slugify
+from django.utils.functional import lazy
 
+from fencepost import Refused
 from fencepost.integrations.django import FencepostCache
 from fencepost.integrations.django.cache import tenants
 from fencepost.wire import notices
 from integrations.django_project.db.test_sync_middleware import REFUSES
-from integrations.django_project.forum.tenancy import state, variable
+from integrations.django_project.forum.tenancy import state
 
-log = logging.getLogger(__name__)
 local = state
-critical = Local(thread_critical=True)
-per_greenlet = gevent.local.local()  # After monkey-patching, this is what threading.local() gives.
-shared = Local()
-holder = SimpleNamespace(state=local)
-by_thread = {}
-lock = threading.Lock()
 
 
 def select(name):
-    connection.schema_name = local.tenant = critical.tenant = per_greenlet.tenant = name
-    by_thread[threading.get_ident()] = name
+    connection.schema_name = local.tenant = name
 
 
 def current():
     return getattr(local, "tenant", "public")
 
 
-def digest(key):
+def hashed(key, prefix, version):
     return hashlib.sha256(force_bytes(key)).hexdigest()
 
 
@@ -56,56 +40,8 @@ def by_schema(key, prefix, version):
     return f"{getattr(connection, 'schema_name', 'public')}:{version}:{key}"
 
 
-def with_own_import(key, prefix, version):
-    from django.db import connection as own
-
-    return f"{getattr(own, 'schema_name', 'public')}:{key}"
-
-
-def with_project_import(key, prefix, version):
-    from integrations.django_project.forum import tenancy
-
-    return f"{getattr(tenancy.state, 'tenant', 'public')}:{key}"
-
-
-def with_imported_variable(key, prefix, version):
-    from integrations.django_project.forum.tenancy import variable as own
-
-    return f"{own.get()}:{key}"
-
-
-def hashed_with_import(key, prefix, version):
-    import zlib
-
-    with lock:
-        log.debug("hashing")
-        return str(zlib.crc32(key.encode()))
-
-
 def by_schema_and_language(key, prefix, version):
     return by_schema(f"{translation.get_language()}:{key}", prefix, version)
-
-
-@dataclass(slots=True)
-class Keys:
-    source: object
-
-    def __call__(self, key, prefix, version):
-        return f"{self.tenant}:{digest(key)}"
-
-    @property
-    def tenant(self):
-        return getattr(self.source, "tenant", "public")
-
-
-class HasCurrent(type):
-    @property
-    def name(cls):
-        return current()
-
-
-class Tenant(metaclass=HasCurrent):
-    pass
 
 
 class TenantCache(FencepostCache):
@@ -113,49 +49,13 @@ class TenantCache(FencepostCache):
         return super().make_key(f"{current()}:{key}", version)
 
 
-def logged(function):
-    @functools.wraps(function)
-    def wrapper(*args):
-        return function(*args)
-
-    return wrapper
-
-
 IN_THREAD = {
     "connection": by_schema,
-    "connections": lambda key, *_: f"{getattr(connections['default'], 'schema_name', '')}:{key}",
-    "module": lambda key, *_: f"{getattr(db.connection, 'schema_name', '')}:{key}",
-    "own import": with_own_import,
-    "project import": with_project_import,
-    "import_string": lambda key, *_: f"{import_string(__name__ + '.current')()}:{key}",
     "helper": lambda key, *_: f"{current()}:{key}",
+    "computed name": lambda key, *_: f"{globals()['current']()}:{key}",
     "only a tenant": lambda key, *_: f"{local.tenant}:{key}",
     "only some keys": lambda key, *_: f"{current()}:{key}" if key == "plan" else key,
-    "attribute": lambda key, *_: f"{getattr(holder.state, 'tenant', '')}:{key}",
-    "default argument": lambda key, *_, own=local: f"{getattr(own, 'tenant', '')}:{key}",
-    "thread id": lambda key, *_: f"{by_thread.get(threading.get_ident())}:{key}",
-    "metaclass": lambda key, *_: f"{Tenant.name}:{key}",
-    "object": Keys(local),
-    "lazy object": Keys(SimpleLazyObject(lambda: local)),
-    "critical Local": Keys(critical),
-    "gevent": Keys(per_greenlet),
-    "partial": functools.partial(Keys.__call__, Keys(local)),
-    "decorated": logged(by_schema),
     "with language": by_schema_and_language,
-}
-ON_LOOP = {
-    "default": None,
-    "hash": lambda key, prefix, version: f"{prefix}:{version}:{digest(key)}",
-    "own import": hashed_with_import,
-    "project import": with_imported_variable,
-    "slug": lambda key, *_: slugify(key),
-    "model": lambda key, *_: key.pk if isinstance(key, db.models.Model) else key,
-    "memoized": functools.lru_cache(lambda key, *_: digest(key)),
-    "setting": lambda key, *_: f"{settings.TIME_ZONE}:{key}",
-    "language": lambda key, *_: f"{translation.get_language()}:{key}",
-    "context variable": lambda key, *_: f"{variable.get()}:{key}",
-    "Local": Keys(shared),
-    "object": Keys("constant"),
 }
 
 
@@ -164,8 +64,6 @@ def forget_tenants(monkeypatch):
     monkeypatch.setattr(notices, "_occurrences", {})
     yield
     vars(local).clear()
-    vars(per_greenlet).clear()
-    by_thread.clear()
 
 
 async def visit(tenant, view):
@@ -202,26 +100,54 @@ async def test_tenant_can_come_from_a_subclass_or_a_lazy_prefix(make_cache, conf
     assert await plans(make_cache(**config)) == ["acme", "globex"]
 
 
-@pytest.mark.parametrize(("declared", "second"), [(None, "acme"), (True, "globex")])
-async def test_option_covers_a_function_whose_code_hides_its_tenant(make_cache, declared, second):
-    def hidden(key, prefix, version):
-        return f"{globals()['current']()}:{key}"
-
-    cache = make_cache(KEY_FUNCTION=hidden, OPTIONS={"thread_local_keys": declared})
-    assert await plans(cache) == ["acme", second]
-
-
 async def test_control_tenants_share_a_key_that_is_made_on_the_loop(make_cache):
     cache = make_cache(KEY_FUNCTION=by_schema, OPTIONS={"thread_local_keys": False})
     assert await plans(cache) == ["acme", "acme"]
 
 
-@pytest.mark.parametrize("name", ON_LOOP)
-async def test_other_functions_use_no_thread(make_cache, monkeypatch, name):
+@pytest.mark.parametrize(
+    "config", [{}, {"KEY_FUNCTION": hashed, "OPTIONS": {"thread_local_keys": False}}]
+)
+async def test_standard_keys_and_keys_without_a_tenant_use_no_thread(
+    make_cache, monkeypatch, config
+):
     monkeypatch.delattr(tenants, "make_keys")
-    cache = make_cache(KEY_FUNCTION=ON_LOOP[name])
+    cache = make_cache(**config)
     await cache.aset("price", 49)
     assert await cache.aget("price") == 49
+
+
+@pytest.mark.parametrize("function", [hashed, lambda key, *_: f"{key[:20]}:{hashed(key, '', 1)}"])
+async def test_pattern_that_cannot_match_hashed_keys_is_refused(make_cache, function):
+    cache = make_cache(KEY_FUNCTION=function)
+    cache.set("feed:1", "old")
+    for call in (cache.delete_pattern, cache.keys):
+        with pytest.raises(Refused, match="delete_many"):
+            call("feed:*")
+    with pytest.raises(Refused, match="cannot match"):
+        await cache.adelete_pattern("feed:?")
+    assert cache.delete_pattern("feed:1") == 1
+
+
+@pytest.mark.parametrize(
+    "config",
+    [{"BACKEND": f"{__name__}.TenantCache"}, {"KEY_FUNCTION": lambda key, *_: key.lower()}],
+)
+def test_pattern_matches_readable_keys_of_the_sites_code(make_cache, config):
+    cache = make_cache(**config)
+    cache.set_many({"Feed:1": "old", "user:1": "Ann"})
+    assert cache.delete_pattern("Feed:*") == 1
+
+
+@pytest.mark.parametrize(("own", "other"), [("pages", "pages2"), ("", "a"), ("s*", "s*:sessions")])
+async def test_clear_keeps_to_its_key_prefix(make_cache, monkeypatch, own, other):
+    pages, sessions = make_cache(KEY_PREFIX=own), make_cache(KEY_PREFIX=other)
+    monkeypatch.setitem(settings.CACHES, "sessions", {"KEY_PREFIX": other})
+    sessions.set("ann", "signed in")
+    for clear in (pages.aclear, sync_to_async(pages.clear)):
+        pages.set("home", "page", version=2)
+        await clear()
+        assert (pages.get("home", version=2), sessions.get("ann")) == (None, "signed in")
 
 
 CALLS = {
