@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost import AsyncClient, Client
-from fencepost._core.serialization.call_keys import encode_argument
-from fencepost.cache.functions.keys import FunctionKeys, KeyRegistry
+from fencepost._core.serialization.call_keys import encode_exactly, printer
+from fencepost.cache.functions.keys import FunctionKeys
 from fencepost.errors import Refused
 from support.adapters.cache import CacheAdapter
 from support.adapters.likes import every_api
@@ -25,8 +25,8 @@ from support.adapters.likes import every_api
 Make = Callable[..., CacheAdapter]
 
 
-def key_maker(function, key):
-    return FunctionKeys(function, key, KeyRegistry(object())).build
+def key_maker(function, key, complete=False):
+    return FunctionKeys(function, key, {}, complete=complete).build
 
 
 class Colour(enum.Enum):
@@ -61,8 +61,8 @@ DIFFERENT = [
 ]
 
 
-def test_different_values_give_different_key_parts() -> None:
-    parts = [encode_argument(value) for value in DIFFERENT]
+def test_different_values_have_different_exact_encodings() -> None:
+    parts = [encode_exactly(value) for value in DIFFERENT]
     assert len(set(parts)) == len(parts), sorted(parts)
 
 
@@ -81,13 +81,19 @@ def typed(value: Any) -> Any:
 
 @given(values, values)
 def test_equal_parts_mean_equal_values(first: Any, other: Any) -> None:
-    assert (encode_argument(first) == encode_argument(other)) == (typed(first) == typed(other))
+    assert (encode_exactly(first) == encode_exactly(other)) == (typed(first) == typed(other))
 
 
-@given(st.tuples(values, values), st.tuples(values, values))
-def test_equal_keys_of_two_fields_mean_equal_arguments(first: Any, other: Any) -> None:
-    make = key_maker(lambda a, b: None, "x:{a}:{b}")
-    assert (make(*first) == make(*other)) == (typed(first) == typed(other))
+texts = st.text("a:, %3A.!'") | st.text()
+
+
+@given(st.tuples(texts, texts), st.tuples(texts, texts), st.sampled_from(":, "))
+def test_equal_keys_of_two_fields_mean_equal_strings(first: Any, other: Any, mark: str) -> None:
+    make = key_maker(lambda a, b: None, f"{{a}}{mark}{{b}}")
+    assert (make(*first) == make(*other)) == (first == other)
+    if (moved := first[0].partition(mark))[1]:
+        assert make(*first) != make(moved[0], f"{moved[2]}{mark}{first[1]}")
+    assert make(*make(*first).split(mark)) != make(*first) or make(*first) == mark.join(first)
 
 
 class Bare:
@@ -108,8 +114,8 @@ class Keyed:
 
 @pytest.mark.parametrize("value", [object(), Bare(), lambda: 1, iter([]), (object(),)])
 def test_argument_without_a_stable_identity_is_rejected(value: Any) -> None:
-    with pytest.raises(Refused, match=r"cannot be part of a key.*prefix that no other function"):
-        encode_argument(value)
+    with pytest.raises(Refused, match=r"cannot be part of a key.*complete_key=True"):
+        encode_exactly(value)
 
 
 def test_the_signature_is_bound() -> None:
@@ -146,9 +152,9 @@ def test_templates() -> None:
     def fn(product_id: Any, lang: str = "en") -> None: ...
 
     assert key_maker(fn, "{product_id}:{lang}")(42) == "42:en"
-    assert key_maker(fn, "{product_id}")(42, "de") == "42"
-    assert key_maker(fn, "{product_id}")("42") == "'42"
-    assert key_maker(fn, "p/{product_id}")("tea") == "p/tea"
+    assert key_maker(fn, "{product_id}", complete=True)("42", "de") == "42"
+    assert key_maker(fn, "{product_id}", complete=True)("") == "!"
+    assert key_maker(fn, "p/{product_id}/{lang}")("a/b c") == "p/a%2F.b c/en"
     assert key_maker(fn, lambda product_id, lang="en": "mine")(1) == "mine"
 
 
@@ -248,7 +254,7 @@ async def test_two_functions_with_the_same_keys_are_refused(make: Make, kind: st
 
     for product, price in (functions(), functions()):  # a module may be loaded again
         cache.cached("{product_id}")(product)
-        with pytest.raises(Refused, match="would share their results"):
+        with pytest.raises(Refused, match="would share their keys"):
             cache.cached("{of}")(price)
         cache.cached("price:{of}")(price)
         make().cached("{of}")(price)
@@ -310,7 +316,7 @@ def test_script_that_is_also_imported_does_not_conflict_with_itself(tmp_path: Pa
         (tmp_path / f"{name}.py").write_text(text)
     for name in ("__main__", "main", "__mp_main__"):
         runpy.run_path(str(tmp_path / "main.py"), {"cache": cache}, name)
-    with pytest.raises(Refused, match="would share their results"):
+    with pytest.raises(Refused, match="would share their keys"):
         runpy.run_path(str(tmp_path / "other.py"), {"cache": cache}, "other")
 
 
@@ -396,7 +402,7 @@ def test_unsupported_function_is_named_in_the_error(server_url) -> None:
         cache.get("k", fetch)
 
 
-def test_keys_of_the_first_release_are_unchanged():
+def test_stored_form_of_arguments():
     arguments = (
         None,
         1.5,
@@ -408,8 +414,8 @@ def test_keys_of_the_first_release_are_unchanged():
         {"b": 1, "a": 2},
         datetime.date(2026, 1, 2),
     )
-    expected = "(!None,~1.5,a%20.b,'1,!b.01,[1],<2>,*(a=2,b=1),!date.2026%2D.01%2D.02)"
-    assert encode_argument(arguments) == expected
+    expected = "(!None,1.5,a b,1,!b.01,[1],<2>,*(a=2,b=1),2026-01-02)"
+    assert printer(":")(arguments) == expected
 
 
 def test_invalidating_a_method_without_its_instance_names_the_remedy(open_client: Any) -> None:

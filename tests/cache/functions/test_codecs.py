@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 from fencepost.cache import Codec, NearOptions
-from support.values import NOON, Account, Point, Point3, describe
+from support.values import NOON, Account, Point, describe
 
 
 def model(**fields):
@@ -59,6 +59,8 @@ def test_changed_fields_are_a_miss_in_both_directions(open_client, monkeypatch, 
     call(open_client(), old)
     assert [old] == RESULT  # The same fields are a hit.
     monkeypatch.setattr(Codec, "accepts", lambda self, fingerprint: True)
+    monkeypatch.setattr(Codec, "fingerprint", b"same")
+    call(open_client(), old)
     assert call(open_client(), new) != new  # The negative control.
 
 
@@ -100,7 +102,6 @@ def test_write_to_a_function_key_keeps_the_same_types(client, write, key, caplog
     examples = [
         (dict[str, Any], {"total": Decimal("1.50"), "at": NOON, "ids": (1,)}, None),
         (Account, Account(balance=5, banned=True), None),
-        (Point, Point3(1), None),
         (Point, {"x": 1}, Point(1)),
     ]
     for index, (annotation, value, converted) in enumerate(examples):

@@ -2,14 +2,20 @@
 
 import datetime
 import enum
+import functools
+import logging
+import sqlite3
 import uuid
+from contextlib import closing
+from dataclasses import dataclass
 from decimal import Decimal
 
 import pytest
-from sqlalchemy.orm import Session
+from sqlalchemy import create_engine
+from sqlalchemy.orm import Session, sessionmaker
 
-from fencepost import RefreshRejected, Refused
-from fencepost.cache import Loaded
+from fencepost import Refused
+from fencepost.cache import SourceView
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 
 
@@ -20,17 +26,6 @@ class Shade(enum.StrEnum):
 @pytest.fixture
 def cache(client):
     return client.cache("app", beta=0)
-
-
-def test_template_without_fields_may_leave_out_only_sessions(cache):
-    @cache.cached("tags")
-    def tags(session) -> list[str]:
-        return ["a"]
-
-    assert tags(Session()) == cache.peek(tags.key()).value == ["a"]
-    with pytest.raises(Refused, match="complete_key=True"):
-        tags(7)
-    assert cache.cached("all", complete_key=True)(lambda request: 1)(object()) == 1
 
 
 @pytest.mark.parametrize("key", ["{id}:{lang}", lambda session, id, lang, **_: f"{id}:{lang}"])
@@ -46,10 +41,80 @@ def test_key_needs_only_its_own_arguments(cache, key, caplog):
     assert not caplog.records
 
 
-def test_ambiguous_positional_arguments_warn(cache, caplog):
+class Repository:
+    def __init__(self, held):
+        self.held = held
+
+
+class Slotted:
+    __slots__ = ("held",)
+    __init__ = Repository.__init__
+
+
+@dataclass
+class User:
+    name: str
+
+
+ENGINE = create_engine("sqlite://")
+HARMLESS = [None, User, Session(ENGINE), ENGINE, sessionmaker(ENGINE), ()]
+DATA = [7, 1.5, "ann", User("Ann"), logging.getLogger(), lambda: 1, {"a": 1}, Shade.RED, {1}]
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda value: value, Slotted, lambda value: Repository(Repository(value))]
+)
+def test_template_may_omit_only_databases_classes_and_none(cache, wrap):
+    page = cache.cached("page:{number}")(lambda user, number: number)
+    for value in HARMLESS:
+        assert page(wrap(value), 1) == 1
+        loads = cache.stats()["loads"]
+        assert (page(wrap(value), 1), cache.stats()["loads"]) == (1, loads)
+    for value in DATA:
+        with pytest.raises(Refused, match="omits the parameter 'user'"):
+            page(wrap(value), 1)
+
+
+def test_complete_key_omits_an_argument_on_purpose(cache):
+    page = cache.cached("page:{number}", complete_key=True)(lambda user, number: user)
+    assert [page("ann", 1), page("bob", 1)] == ["ann", "ann"]
+
+
+@pytest.mark.parametrize("annotation", [int, str | None, Shade, User, datetime.datetime])
+def test_annotation_shows_an_omission_at_decoration(cache, annotation):
+    def search(query: str, user: annotation = None): ...
+
+    with pytest.raises(Refused, match=r"add \{user\} to the template"):
+        cache.cached("search:{query}")(search)
+
+
+class Idle(SourceView):
+    def age(self):
+        return None
+
+    def has_written(self):
+        return False
+
+
+def test_connection_of_a_driver_needs_session_which_excuses_nothing_else(cache):
+    def price(db, id):
+        return 49
+
+    declared = cache.cached("declared:{id}", session=lambda db, id: db and Idle())(price)
+    with closing(sqlite3.connect(":memory:")) as connection:
+        with pytest.raises(Refused, match="pass session="):
+            cache.cached("price:{id}")(price)(connection, 1)
+        assert declared(connection, 1) == declared(Repository(connection), 1) == 49
+    with pytest.raises(Refused, match="'db'"):
+        declared("tenant", 1)
+
+
+def test_ambiguous_positional_arguments_are_refused(cache):
     page = cache.cached("page:{number}")(lambda db, number=1: number)
-    assert page.key(2) == "page:1"
-    assert "by name" in caplog.text
+    for method in (page.key, page.invalidate):
+        with pytest.raises(Refused, match="by name: number"):
+            method(2)
+    assert page.key(number=2) == "page:2"
 
 
 def test_invalidate_carries_a_revision_unless_the_function_takes_one(cache):
@@ -91,70 +156,53 @@ def test_tag_is_filled_in_like_an_f_string_and_kept_literally(cache, id):
         assert bool(cache.peek(role.key(id))) == stays
 
 
-@pytest.mark.parametrize("tag", ["team:{other}", "team:{id.missing}"])
-def test_tag_that_cannot_be_filled_in_warns(cache, caplog, tag):
+def test_tag_that_names_no_parameter_is_refused(cache):
+    with pytest.raises(Refused, match="names 'other'"):
+        cache.cached("role:{id}", tags=["team:{other}"])(lambda id: 1)
+
+
+def test_tag_that_the_arguments_do_not_fit_warns(cache, caplog):
+    tag = "team:{id.missing}"
     cache.cached("role:{id}", tags=[tag])(lambda id: 1)(1)
     assert cache.peek("role:1").tags == (tag,)
     assert tag in caplog.text
 
 
-@pytest.mark.parametrize("id", IDS, ids=repr)
-def test_key_filled_in_by_hand_reaches_the_entry_or_warns(cache, caplog, id):
-    title = cache.cached("article:{id}:{lang}")(lambda id, lang: 1)
-    title.invalidate(id, "en")
-    cache.invalidate("unrelated-key")
-    title(id, "en")
-    assert not caplog.records
-    cache.invalidate(f"article:{id}:en")
-    assert cache.peek(title.key(id, "en")) is None or "key()" in caplog.text
-
-
-@pytest.mark.parametrize("id", ["my-post", "17", 17, "é 1", 1.5, None, uuid.UUID(int=7)], ids=repr)
+@pytest.mark.parametrize("id", [*IDS[:-5], "https://a.org/", "!", "%3A."], ids=repr)
 def test_invalidation_of_a_key_filled_in_by_hand_reaches_the_entry(cache, id):
-    title = cache.cached("article:{id}:{lang}")(lambda id, lang: 1)
+    title = cache.cached("article:{lang}:{id}")(lambda id, lang: 1)
     for _ in range(2):
         title(id, "de-AT")
         title("other", "de-AT")
-        cache.invalidate(f"article:{id}:de-AT")
+        cache.invalidate(f"article:de-AT:{id}")
         assert [bool(cache.peek(title.key(each, "de-AT"))) for each in (id, "other")] == [
             False,
             True,
         ]
 
 
-def test_refresh_of_a_key_filled_in_by_hand_warns(cache, caplog):
+def test_process_without_the_function_can_fill_in_a_key(cache, open_client):
     title = cache.cached("article:{id}")(lambda id: 1)
-    title.refresh(17)
-    assert not caplog.records
-    cache.refresh("article:my-post", lambda: 2)
-    assert "key()" in caplog.text
+    for id in ("my-post", "17", "é 1", "a/b,c", "50%!", "", 1.5, *IDS[-4:]):
+        title(id)
+        open_client().cache("app").invalidate(f"article:{id}")
+        assert cache.peek(title.key(id)) is None, id
 
 
-def test_write_behind_of_a_key_filled_in_by_hand_warns(client, caplog):
-    cache = client.cache("drafts", shards=1, on_down="raise")
-    title, writer = (
-        cache.cached("article:{id}")(lambda id: 1),
-        cache.behind(lambda batch: None, gate=None),
-    )
-    writer.set(title.key("my-post"), 2)
-    assert "key()" not in caplog.text
-    writer.set("article:my-post", 3)
-    assert "key()" in caplog.text
+def test_reading_a_cached_property_changes_no_key(cache):
+    @dataclass
+    class Shop:
+        id: int
+        title = functools.cached_property(lambda self: f"Shop {self.id}")
 
-
-@pytest.mark.parametrize("prefix", [False, True])
-def test_annotations_decide_in_a_process_that_only_invalidates(cache, caplog, prefix):
-    @cache.cached("item:{shop}:{code}:{lang}")
-    def item(shop: int, code: str, lang: str): ...
-
-    for code, warns in (("tea", False), ("17", True)):
-        cache.clear(f"item:1:{code}:") if prefix else cache.invalidate(f"item:1:{code}:en")
-        assert ("item.key()" in caplog.text) == warns
+    price, shop = cache.cached()(lambda shop: 1), Shop(1)
+    assert shop.title
+    assert price.key(shop) == price.key(Shop(1))
 
 
 @pytest.mark.parametrize("key", ["price:{id}", None])
 @pytest.mark.parametrize("complete", [True, False])
-def test_closure_that_logs_a_request_id_is_cached_with_a_complete_key(cache, caplog, key, complete):
+def test_closure_that_logs_a_request_id_is_cached_with_a_complete_key(cache, key, complete):
     logged = []
 
     def handle(request_id):
@@ -167,24 +215,6 @@ def test_closure_that_logs_a_request_id_is_cached_with_a_complete_key(cache, cap
 
     assert handle("a") == handle("b") == 5
     assert logged == (["a"] if complete else ["a", "b"])
-    assert ("complete_key=True" in caplog.text) == bool(key and not complete)
-
-
-@pytest.mark.parametrize("key", [None, "price:{product}"])
-@pytest.mark.parametrize(
-    ("called", "given"), [(42, "42"), ("42", 42), (uuid.UUID(int=1), str(uuid.UUID(int=1)))]
-)
-def test_invalidation_also_reaches_the_annotated_type(cache, key, called, given, caplog):
-    @cache.cached(key)
-    def price(product: type(called) | None, currency: str = "EUR") -> int:
-        return 1
-
-    price(called)
-    price.invalidate(product=given)
-    assert cache.peek(price.key(called)) is None
-    assert not caplog.messages
-    assert price.key(given) != price.key(called)
-    assert "may miss" in caplog.text
 
 
 def test_invalidation_keeps_arguments_that_print_differently(cache, caplog):
@@ -198,17 +228,6 @@ def test_invalidation_keeps_arguments_that_print_differently(cache, caplog):
     price.invalidate(42, "seven")
     assert cache.peek(price.key(42, 7))
     assert not caplog.messages
-
-
-def test_key_warns_once_if_only_the_calls_show_another_type(cache, caplog):
-    @cache.cached()
-    def price(product):
-        return 1
-
-    price(42)
-    assert cache.peek(price.key("42")) is cache.peek(price.key("43")) is None
-    [message] = caplog.messages
-    assert "product is str here, but int in its calls" in message
 
 
 @pytest.mark.parametrize("key", [None, "price:{product}:{shop}"])
@@ -240,8 +259,6 @@ def test_invalidation_removes_every_form_that_prints_alike(open_client, key, rou
         42,
         -1,
         1.5,
-        None,
-        True,
         Shade.RED,
         uuid.UUID(int=5),
         Decimal("3.50"),
@@ -257,32 +274,8 @@ def test_invalidation_removes_every_form_that_prints_alike(open_client, key, rou
     assert cache.peek(web.key(43, "7"))
 
 
-@pytest.mark.parametrize("count", [2, 4, 30])
-def test_forms_of_variadic_arguments_are_bounded(cache, caplog, count):
-    @cache.cached()
-    def total(*ids, **filters) -> int:
-        return 1
-
-    texts = [str(number) for number in range(count)]
-    total(*texts, shop="7")
-    total(*texts, shop=7)
-    total.invalidate(*range(count), shop=7)
-    assert cache.peek(total.key(*texts, shop="7")) is None
-    is_missed = cache.peek(total.key(*texts, shop=7)) is not None
-    assert is_missed == ("too many arguments" in caplog.text) == (count == 30)
-
-
-@pytest.mark.parametrize(
-    ("arguments", "commands"),
-    [
-        ((1,), 3),
-        ((1, 2), 4),
-        ((1, 2, 3), 8),
-        ((1, 20, None, None, False, None, True), 4),
-        (range(8), 2),
-    ],
-)
-def test_commands_of_an_invalidation(client, cache, monkeypatch, arguments, commands):
+@pytest.mark.parametrize("arguments", [(1,), ("1", 2, 3), (None, "a:b", True), range(30)])
+def test_invalidation_is_one_script_whatever_its_arguments(client, cache, monkeypatch, arguments):
     @cache.cached()
     def search(*filters) -> int:
         return 1
@@ -295,28 +288,5 @@ def test_commands_of_an_invalidation(client, cache, monkeypatch, arguments, comm
     run_all = client.port.all
     monkeypatch.setattr(client.port, "all", record)
     search.invalidate(*arguments)
-    assert verbs.count("invalidate") == commands
-
-
-@pytest.mark.parametrize("route", ["function", "key", "commit"])
-@pytest.mark.parametrize("annotation", [int, int | str, object])
-def test_revision_applies_only_to_forms_that_mean_the_same_row(client, route, annotation):
-    cache = client.cache("app", on_rejected="raise")
-
-    @cache.cached("user:{id_or_name}")
-    def user(id_or_name: annotation):
-        return Loaded("row", revision=1)
-
-    user("42")
-    if route == "function":
-        user.invalidate(42, revision=9)
-    elif route == "key":
-        cache.invalidate(user.key(42), revision=9)
-    else:
-        with Session() as session, session.begin():
-            invalidate_on_commit(session, cache, user.key(42), revision=9)
-    assert cache.peek(user.key("42")) is None
-    with pytest.raises(RefreshRejected):
-        user("42" if annotation is int else 42)
-    if annotation is not int:
-        assert user("42") == "row"
+    cache.invalidate(search.key(*arguments))
+    assert [verb for verb in verbs if verb != "shards"] == ["invalidate"] * 2

@@ -1,13 +1,12 @@
-"""The keys of Streamlit pages and notebooks, whose modules are all named ``__main__``."""
+"""The results of Streamlit pages and notebooks, whose modules are all named ``__main__``."""
 
 import functools
-import importlib.machinery
 import sys
 import types
 
 import pytest
 
-from fencepost.cache.functions import identity
+from fencepost.cache.functions import inputs
 
 FORMS = {
     "plain": "def load(year): return {0!r}",
@@ -52,29 +51,8 @@ def define(open_client):
 def test_each_page_has_its_own_results(main, define, form):
     main.__file__ = "/site/app.py"
     pages = ["app", "sales", "pages/sales", "pages/pay", "admin/pay", "../common/pay"]
-    assert [define(page, form, __file__=f"/site/{page}.py")(1) for page in pages] == pages
-
-
-def test_pages_share_results_without_their_names(main, define, monkeypatch):
-    main.__file__ = "/site/app.py"
-    monkeypatch.setattr(identity, "name_with_page", identity.function_name)
-    assert [define(page, __file__=f"/site/{page}.py")(1) for page in "ab"] == ["a", "a"]
-
-
-def test_key_of_a_page_does_not_depend_on_the_folder_of_a_deploy(main, define, tmp_path):
-    for folder in (tmp_path / "blue", tmp_path / "green"):
-        main.__file__ = str(folder / "app.py")
-        assert define(1, __file__=folder / "pages/pay.py").key(1) == "app.pages.pay.load(year=1)"
-        assert define(1, __file__=main.__file__).key(1) == "app.load(year=1)"
-
-
-def test_clear_of_a_page_keeps_the_results_of_others(main, define):
-    main.__file__ = "/site/app.py"
-    files = ["/site/pay (old) #1.py", "/site/pay.py"]
-    loads = [define("old", __file__=file) for file in files]
-    assert [load(1) for load in loads] == ["old", "old"]
-    loads[0].clear()
-    assert [define("new", __file__=file)(1) for file in files] == ["new", "old"]
+    form = form.replace("{0!r}", "NAME")  # The code is the same, and only a global differs.
+    assert [define(0, form, NAME=page, __file__=f"/site/{page}.py")(1) for page in pages] == pages
 
 
 def test_pages_can_still_have_one_template(main, define, client):
@@ -86,41 +64,11 @@ def test_pages_can_still_have_one_template(main, define, client):
 
 
 @each_form
-def test_notebook_notices_an_edit_after_a_restart(main, define, form):
-    assert [define(version, form)(1) for version in "aba"] == ["a", "b", "a"]
-    assert define("a", form).key(1) == define("a", form).key(1)
+@pytest.mark.parametrize("key", [None, "data:{year}"])
+def test_notebook_notices_an_edit_after_a_restart(main, define, form, key):
+    assert [define(version, form, key=key)(1) for version in "aba"] == ["a", "b", "a"]
 
 
 def test_notebook_misses_an_edit_without_the_hash(main, define, monkeypatch):
-    monkeypatch.setattr(identity, "is_interactive", lambda function: False)
+    monkeypatch.setattr(inputs, "_of_code", lambda code: "")
     assert [define(version)(1) for version in "ab"] == ["a", "a"]
-
-
-def test_notebook_invalidates_one_version_and_clears_all(main, define, client):
-    cache = client.cache("app")
-    old, new = define("a"), define("b")
-    assert (old(1), new(1)) == ("a", "b")
-    new.invalidate("1")
-    assert (cache.peek(old.key(1)).value, cache.peek(new.key(1))) == ("a", None)
-    new.clear()
-    assert cache.peek(old.key(1)) is None
-    assert define("a", key="data:{year}").key(1) == "data:1"
-
-
-@pytest.mark.parametrize(
-    "variables",
-    [
-        {"__file__": "/site/tool.py", "__cached__": None},
-        {"__file__": "/site/tool.py", "__spec__": importlib.machinery.ModuleSpec("tool", None)},
-        {},
-    ],
-    ids=["profiler", "runpy", "exec"],
-)
-def test_code_that_a_runner_executes_keeps_its_keys(main, define, variables):
-    main.__file__ = "/lib/runner.py"
-    assert define(1, **variables).key(1) == "runner.load(year=1)"
-
-
-def test_thread_that_outlives_its_script_is_no_notebook(main, define):
-    main.__loader__ = importlib.machinery.SourceFileLoader("__main__", "/site/tool.py")
-    assert define(1).key(1) == "__main__.load(year=1)"

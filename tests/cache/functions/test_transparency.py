@@ -19,7 +19,7 @@ from hypothesis import HealthCheck, given, settings
 from starlette.datastructures import QueryParams
 
 from fencepost import AsyncClient, Client
-from fencepost.cache import Codec, Loaded, Missing, NearOptions
+from fencepost.cache import Codec, Loaded, NearOptions
 from fencepost.cache.protocol.lookup import EARLY
 from support.until import until_sync
 from support.values import EXAMPLES, describe, standard_values
@@ -196,15 +196,18 @@ def test_callables_with_one_name_do_not_share_results(api, build, key):
 
 @each_key
 @each_callable
-def test_separate_clients_share_results_only_for_equal_captures(open_client, build, key):
+def test_separate_clients_share_results_only_for_equal_constants(open_client, build, key):
     caches = [open_client().cache("c") for _ in range(3)]
     results = [cache.cached(key)(build(name))(1) for cache, name in zip(caches, "abb", strict=True)]
     assert results == list("abb")
-    assert [cache.stats()["loads"] for cache in caches] == [1, 1, 0]
+    is_constant = build in (closure, closure_over_function, wrapped_function, CALLABLES["partial"])
+    assert [cache.stats()["loads"] for cache in caches] == [1, 1, 0 if is_constant else 1]
 
 
-def test_control_without_the_origin_another_client_gets_the_wrong_result(open_client, monkeypatch):
-    monkeypatch.setattr("fencepost.cache.functions.identity._is_immutable", lambda value: False)
+def test_control_without_the_captures_another_client_gets_the_wrong_result(
+    open_client, monkeypatch
+):
+    monkeypatch.setattr("fencepost.cache.functions.inputs._of_object", lambda value: "")
     assert [open_client().cache("c").cached()(closure(name))(1) for name in "ab"] == ["a", "a"]
 
 
@@ -218,20 +221,20 @@ def test_invalidation_reaches_a_client_that_decorated_in_another_order(open_clie
         assert first.peek(readers[name].key(1)) is None
 
 
-def test_closures_over_different_objects_get_private_keys(client, caplog):
+def test_closures_over_different_objects_get_private_results(client, caplog):
     cache = client.cache("c")
     assert [cache.cached()(closure([name]))(1) for name in "abc"] == [["a"], ["b"], ["c"]]
-    assert caplog.text.count("__cache_key__") == 1
+    assert caplog.text.count("complete_key=True") == 1
 
 
-def test_caches_with_one_name_agree_on_private_keys(client):
+def test_caches_with_one_name_keep_private_results_apart(client):
     def build(rows, ttl):
         return client.cache("c", ttl=ttl).cached()(lambda: next(rows))
 
     assert [build(iter("a"), 60)(), build(iter("b"), 90)()] == ["a", "b"]
 
 
-def test_invalidation_reaches_the_private_keys_of_another_instance(api):
+def test_invalidation_reaches_the_private_results_of_another_instance(api):
     cache = api.client.cache("c")
 
     def build(rows):
@@ -243,8 +246,8 @@ def test_invalidation_reaches_the_private_keys_of_another_instance(api):
     assert [api.run(second(id)) for id in (1, 2)] == [2, 1]
 
 
-def test_defaults_that_the_template_omits_distinguish_functions(client):
-    decorate = client.cache("c").cached("row:{id}")
+def test_defaults_that_the_key_function_omits_distinguish_functions(client):
+    decorate = client.cache("c").cached(lambda id, table: f"row:{id}")
     assert [decorate(lambda id, table=table: table)(1) for table in "ab"] == ["a", "b"]
 
 
@@ -285,15 +288,6 @@ def test_argument_that_the_key_function_ignores_is_not_copied(client, key):
     trace = []
     client.cache("c").cached(key)(lambda id, trace: trace.append(id))(1, trace)
     assert trace == [1]
-
-
-def test_missing_gives_none_when_a_colliding_function_runs_uncached(api):
-    def absent(id):
-        raise Missing
-
-    decorate = api.client.cache("c").cached(str)
-    assert api.run(decorate(api.adapt(closure("a")))(1)) == "a"
-    assert api.run(decorate(api.adapt(absent))(1)) is None
 
 
 def test_custom_codec_receives_only_its_own_format(api):

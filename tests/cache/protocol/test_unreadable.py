@@ -32,7 +32,7 @@ from support.worlds.cache import packed
         (packed("v")[:-1], "corrupt"),
         (packed("v") + b"x", "corrupt"),
         (b"\x80\x04\x95cposix\nsystem\n", "foreign"),
-        (packed("v").replace(b"F1", b"F2", 1), "foreign"),
+        (packed("v").replace(b"F1", b"F3", 1), "foreign"),
     ],
 )
 async def test_unreadable_entry_is_discarded(

@@ -3,7 +3,7 @@
 -- are 19 digits, or dashes for none. In an entry they occupy bytes 24-42.
 local function newest_revision(entry, meta, given)
   local start = redis.pcall('GETRANGE', entry, 0, 42)
-  local stored = type(start) == 'string' and start:find('^F1') and start:match('^%d+$', 25)
+  local stored = type(start) == 'string' and start:find('^F[12]') and start:match('^%d+$', 25)
   local floor = redis.call('HGET', meta, 'revision')
   if not (stored or floor) then return given end
   local found = given

@@ -1,0 +1,247 @@
+"""Calls that share a key keep their own results, and each change of the key covers all of them."""
+
+import asyncio
+import gc
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pydantic
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session, sessionmaker
+
+from fencepost import AsyncClient, Client, RefreshRejected
+from fencepost._core.aio import clock
+from fencepost.cache import Loaded, NearOptions, SourceView
+from fencepost.cache.arguments import ReadOptions
+from fencepost.cache.functions import inputs
+from support.until import until_sync
+
+
+@pytest.fixture
+def cache(client):
+    return client.cache("app", beta=0, intent=600)
+
+
+@pytest.fixture
+def count_entries(client, namespace):
+    return lambda: len(client.command("KEYS", f"*{namespace}:*:v"))
+
+
+def counting(cache, key="price:{id}", **options):
+    numbers = itertools.count()
+
+    @cache.cached(key, **options)
+    def price(id: int) -> int:
+        return next(numbers)
+
+    return price
+
+
+CHANGES = {
+    "invalidate": lambda cache, price: price.invalidate(42),
+    "soft": lambda cache, price: cache.invalidate("price:42", hard=False),
+    "set": lambda cache, price: cache.set(price.key(42), 99),
+    "write_through": lambda cache, price: cache.write_through("price:42", 99, lambda _: None),
+    "write_around": lambda cache, price: cache.write_around(price.key(42), lambda: None),
+    "refresh": lambda cache, price: price.refresh(42),
+    "clear": lambda cache, price: price.clear(),
+    "tag": lambda cache, price: cache.invalidate_tags("prices"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_each_change_covers_the_second_slot(cache, count_entries, change):
+    price = counting(cache, tags=["prices"])
+    assert [price(id) for id in (42, "42") * 2] == [0, 1, 0, 1]
+    change(cache, price)
+    assert min(price(42), price("42")) > 1
+    assert count_entries() <= 2
+
+
+def test_control_slot_without_the_token_survives_an_invalidation(cache, monkeypatch):
+    second_slot = ReadOptions.second_slot
+    monkeypatch.setattr(ReadOptions, "second_slot", lambda read, key, _: second_slot(read, key, ""))
+    price = counting(cache)
+    assert (price(42), price("42"), price.invalidate(42)) == (0, 1, None)
+    assert (price(42), price("42")) == (2, 1)
+
+
+@pytest.mark.parametrize("options", [{}, {"near": NearOptions()}])
+def test_arguments_that_print_alike_keep_their_results(client, options):
+    cache = client.cache("app", beta=0, **options)
+    show = cache.cached()(lambda value: repr(value))
+    values = [42, "42", [1], ["1"], "[1]", 1.5, "1.5", {"a": 1, "b": 2}, {"b": 2, "a": 1}]
+    assert [*map(show, values * 3)] == [*map(repr, values * 3)]
+    assert cache.stats()["loads"] == len(values)
+
+
+def test_units_of_numpy_keep_their_results(cache):
+    spans = [pytest.importorskip("numpy").timedelta64(1, unit) for unit in "MY"]
+    assert [*map(cache.cached()(lambda span: str(span)), spans)] == [*map(str, spans)]
+
+
+def test_hit_in_a_second_slot_takes_the_fast_path(cache, monkeypatch):
+    price = counting(cache)
+    assert (price(42), price("42")) == (0, 1)
+    monkeypatch.setattr(type(cache), "_evaluate_reply", None)
+    assert price("42") == 1
+
+
+async def test_async_calls_that_miss_together_get_their_own_results(
+    server_url, namespace, monkeypatch
+):
+    async with AsyncClient.from_url(server_url, namespace=namespace, timeout=60) as client:
+        cache = client.cache("app", beta=0)
+
+        @cache.cached()
+        async def show(value) -> str:
+            return repr(value)
+
+        assert await asyncio.gather(*map(show, [42, "42"] * 5)) == ["42", "'42'"] * 5
+        assert cache.stats()["loads"] == 2
+        monkeypatch.setattr(type(cache), "_evaluate_reply", None)  # Both take the fast path.
+        assert [await show(42), await show("42")] == ["42", "'42'"]
+
+
+def test_exception_reaches_only_its_own_call(client):
+    half = client.cache("app", error_ttl=60).cached()(lambda number: number // 2)
+    with pytest.raises(TypeError):
+        half("42")
+    assert half(42) == 21
+
+
+def test_second_slot_waits_for_the_revision_of_its_entry(client):
+    cache = client.cache("app", on_rejected="raise")
+    row = cache.cached()(lambda id: Loaded("row", revision=9 if id == 42 else 1))
+    row(42)
+    with pytest.raises(RefreshRejected):
+        row("42")
+
+
+def test_invalidation_keeps_the_revision_of_a_result(cache):
+    row = cache.cached("row:{id}")(lambda id: Loaded("row", revision=9))
+    row(42)
+    row.invalidate(42)
+    assert cache.explain("row:42").revision_floor == 9
+
+
+class Transaction(SourceView):
+    def __init__(self):
+        self.began = clock()
+
+    def age(self):
+        return clock() - self.began
+
+    def has_written(self):
+        return False
+
+
+@pytest.mark.parametrize(("invalidated", "entries"), [(42, 1), (43, 2)])
+def test_older_transaction_fills_no_second_slot(cache, count_entries, invalidated, entries):
+    price, older = cache.cached("price:{id}")(lambda session, id: 1), Transaction()
+    price.invalidate(id=invalidated)
+    price(None, 42)
+    price(older, "42")
+    assert count_entries() == entries
+
+
+SOURCES = {
+    "session": Session,
+    "session with binds": lambda engine: Session(binds={sa.table("t"): engine}),
+    "session on a connection": lambda engine: Session(engine.connect()),
+    "sessionmaker": sessionmaker,
+    "engine": lambda engine: engine,
+}
+
+
+@pytest.mark.parametrize("source", SOURCES.values(), ids=SOURCES)
+def test_each_database_has_its_own_results(cache, source, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    numbers = itertools.count()
+    sales = cache.cached("sales")(lambda db: next(numbers))
+    urls = [
+        "sqlite:///acme.db",
+        "sqlite:///globex.db",
+        "sqlite:///acme.db",
+        "sqlite://",
+        "sqlite://",
+    ]
+    engines = [*map(sa.create_engine, urls)]
+    engines.append(engines[0].execution_options(schema_translate_map={None: "initech"}))
+    assert [sales(source(engine)) for engine in engines * 2] == [0, 1, 0, 2, 3, 4] * 2
+
+
+def test_control_sessions_share_a_result_without_their_databases(cache, monkeypatch):
+    monkeypatch.setattr(inputs, "_of_bind", lambda bind: "")
+    name = cache.cached("name")(lambda db: db.bind.url.database)
+    assert [name(Session(sa.create_engine(f"sqlite:///{each}"))) for each in "ab"] == ["a", "a"]
+
+
+def test_key_functions_without_a_prefix_swap_nothing(cache):
+    def email(id: int) -> str:
+        return "ann@example.org"
+
+    def name(id: int) -> str:
+        return "Ann"
+
+    email, name = map(cache.cached(lambda id: id), (email, name))
+    assert (email(1), name(1)) == ("ann@example.org", "Ann")
+    cache.set(email.key(1), "new@example.org")
+    assert (email(1), name(1)) == ("new@example.org", "Ann")
+
+
+def test_secrets_that_a_key_function_masks_share_nothing(cache, count_entries, caplog):
+    account = cache.cached(lambda token: f"account:{token}")(lambda token: token.get_secret_value())
+    assert [account(pydantic.SecretStr(text)) for text in "abcd"] == [*"abcd"]
+    assert count_entries() == 2
+    assert "get_secret_value()" in caplog.text
+
+
+def test_object_with_the_id_of_an_earlier_one_is_another_object(cache):
+    class Request:
+        def __init__(self, user):
+            self.user = user
+
+    def view(request):
+        return cache.cached("page")(lambda: request.user)()
+
+    assert [view(Request(user)) for user in range(20)] == [*range(20)]
+
+
+@pytest.mark.parametrize(("is_bounded", "entries"), [(True, 2), (False, 10)])
+def test_closure_that_each_request_decorates_reuses_its_slot(
+    cache, count_entries, monkeypatch, is_bounded, entries
+):
+    if not is_bounded:
+        monkeypatch.setattr(inputs, "borrow_slot", lambda name, owner: str(next(names)))
+    names = itertools.count()
+
+    def view(request):
+        return cache.cached("page:{id}")(lambda id: request["user"])(1)
+
+    gc.disable()  # The bound must not depend on the collector.
+    try:
+        assert [view({"user": user}) for user in range(10)] == [*range(10)]
+    finally:
+        gc.enable()
+    assert count_entries() == entries
+
+
+def test_refresh_in_a_thread_without_the_tenant_stores_nothing(server_url, namespace):
+    state, verdicts = threading.local(), []
+    with Client.from_url(server_url, namespace=namespace) as client, ThreadPoolExecutor(1) as other:
+        cache = client.cache("pages", stale=600, soft_limit=60)
+
+        @cache.cached(lambda: f"home:{getattr(state, 'tenant', 'public')}")
+        def home() -> str:
+            return getattr(state, "tenant", "public")
+
+        client.observe(lambda event: verdicts.append(getattr(event, "verdict", None)))
+        state.tenant = "acme"
+        assert (home(), other.submit(home).result()) == ("acme", "public")
+        cache.invalidate("home:acme", hard=False)
+        assert home() == "acme"
+        until_sync(lambda: "failed" in verdicts)
+        assert cache.peek("home:acme").value == "acme"
