@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -206,6 +207,8 @@ async def test_renewals_shrink_as_max_hold_approaches() -> None:
     from support.worlds.lock import make_target
 
     class NullRenewer:
+        pid = os.getpid()
+
         def add(self, lease: Any) -> None: ...
 
     now = clock()

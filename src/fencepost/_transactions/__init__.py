@@ -12,8 +12,10 @@ from __future__ import annotations
 import asyncio
 import functools
 import sys
+import weakref
 from collections.abc import Callable, Coroutine
 from concurrent import futures
+from operator import methodcaller
 from typing import Any, Final
 
 from fencepost._core.aio import run_to_end, running_loop
@@ -23,6 +25,8 @@ from fencepost._transactions.base import Step, Transaction, Usage, tick, watchin
 
 __all__ = ["Step", "Transaction", "Watch", "around", "of_caller", "run_on", "track"]
 _LOOP_WAIT: Final = 1.0
+_has_watch: Final = methodcaller("watch")
+_loaded: Any = None
 
 
 def track() -> None:
@@ -43,6 +47,8 @@ def _adapter_for(version: str) -> Any:
         return None
     import fencepost._transactions.sqlalchemy as adapter
 
+    global _loaded
+    _loaded = adapter
     return adapter
 
 
@@ -59,7 +65,8 @@ def around(io: Port, *, passed: bool = True) -> tuple[list[Transaction], list[Tr
     FastAPI has. It may belong to any request.
     """
     own = django.of_caller(io) if "django.db" in sys.modules else []
-    if "sqlalchemy" not in sys.modules or not (adapter := sqlalchemy_adapter()) or not adapter.live:
+    adapter = "sqlalchemy" in sys.modules and (_loaded or sqlalchemy_adapter())
+    if not (adapter and adapter.live):
         return own, []
     own += adapter.claimed()
     return own, [each for each in adapter.passed() if each not in own] if passed else []
@@ -68,18 +75,16 @@ def around(io: Port, *, passed: bool = True) -> tuple[list[Transaction], list[Tr
 class Watch:
     """Finds the transactions in which the caller writes from now on."""
 
-    __slots__ = ("_began", "_io", "_unflushed", "_usage")
+    __slots__ = ("__weakref__", "_began", "_io", "_unflushed", "_usage")
 
     def __init__(self, io: Port) -> None:
         own, passed = around(io)
         self._io = io
         self._unflushed = {each: each.unflushed() for each in own + passed} if own or passed else {}
         self._began = tick()
-        self._usage = Usage()
-        outer = watching.get()
-        if outer and outer[-1].is_complete:
-            outer = tuple(each for each in outer if not each.is_complete)
-        watching.set((*outer, self._usage))
+        usage = self._usage = Usage()
+        usage.watch = weakref.ref(self)
+        watching.set((*filter(_has_watch, watching.get()), usage))
 
     def stop(self) -> list[Transaction]:
         """Return those that are still open. From now on, they count as the caller's."""

@@ -29,6 +29,8 @@ class Usage(dict["Transaction", bool]):
     """The transactions that a context and its children have used in a watch, and if they wrote."""
 
     is_complete = False
+    watch: Callable[[], object]
+    """A weak reference. The watch of a lock that is left to expire is never stopped."""
 
 
 watching: Final[ContextVar[tuple[Usage, ...]]] = ContextVar("fencepost_watches", default=())

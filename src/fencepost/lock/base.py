@@ -7,7 +7,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Final, Self, TypeVar, cast
 
 from fencepost._core import validate
 from fencepost._core.aio import token
@@ -28,6 +28,7 @@ from fencepost.lock.wrappers import AsyncCheck, SyncCheck
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
 F = TypeVar("F", bound=Callable[..., Any])
+_NO_FLOOR: Final = 0
 
 
 class LockBase(Manager[L]):
@@ -36,6 +37,8 @@ class LockBase(Manager[L]):
     _lease_class: Callable[..., L]
     _waiter_class: Callable[..., Waiter]
     _caller_scope: staticmethod[[], Scope]
+    _caller_depth: int
+    """The least number of frames between ``_acquire`` and the application."""
 
     def __init__(self, client: LockContext, target: LockTarget, options: LeaseOptions) -> None:
         self.name = target.name
@@ -68,7 +71,7 @@ class LockBase(Manager[L]):
             options.ttl,
             options.wait if wait is None else validate.seconds("wait", wait),
             0 if getattr(options, "fair", False) else OVERTAKES,
-            validate.integer("floor", floor, 0, MAX_FENCE),
+            0 if floor is _NO_FLOOR else validate.integer("floor", floor, 0, MAX_FENCE),
             retry_errors,
             options.counter_ttl,
         )
@@ -83,26 +86,27 @@ class LockBase(Manager[L]):
                 if open_keeps and holding:
                     holding.retake()
                 grant = await target.acquire(port, request, waiter, progress)
-                held, unused = (target, progress), progress.abandoned
+                held, unused = target, progress.abandoned
+                held_progress = progress
             except Retaken as retaken:
                 (kept,) = retaken.args
                 grant = kept.hand_over(request.ttl)
-                held, unused = (kept.target, kept._progress), progress.to_undo(request.attempt)  # noqa: SLF001
+                held, unused = kept.target, progress.to_undo(request.attempt)
+                held_progress = kept._progress  # noqa: SLF001
             finally:
-                progress.before_wait = None
                 waiting.discard(holding)
             for attempt in unused:
                 self._undo(services, target, attempt)
             lease: Any = self._lease_class(
-                services.renewer, port, held[0], request, options.max_hold, grant, held[1], scope
+                services.renewer, port, held, request, options.max_hold, grant, held_progress, scope
             )
             if holding:
                 holding.begin(lease)
-            if is_stream(sys._getframe().f_back):  # noqa: SLF001
+            if for_caller and is_stream(sys._getframe(self._caller_depth)):  # noqa: SLF001
                 lease.garbage_after = 0.0
             if retain and not is_statement(scope):
                 services.renewer.retain(lease, self._caller_scope())
-            return cast("L", lease)
+            return lease  # type: ignore[no-any-return]
         except BaseException:
             for attempt in progress.to_undo(request.attempt):
                 self._undo(services, target, attempt)
@@ -128,6 +132,7 @@ class AsyncLockBase(LockBase[AsyncLease], AsyncManager[AsyncLease]):
     _lease_class = AsyncLease
     _waiter_class = AsyncWaiter
     _caller_scope = staticmethod(task_scope)
+    _caller_depth = 2
 
     async def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> AsyncLease:
         """Acquire the lock. Release the returned lease when you are done.
@@ -214,6 +219,7 @@ class SyncLockBase(LockBase[Lease], SyncManager[Lease]):
     _lease_class = Lease
     _waiter_class = _LazySyncWaiter
     _caller_scope = staticmethod(thread_scope)
+    _caller_depth = 3
 
     def acquire(self, *, wait: Duration | None = None, floor: int = 0) -> Lease:
         """Acquire the lock. Release the returned lease when you are done.

@@ -163,7 +163,7 @@ class AsyncManager(Manager[A]):
             try:
                 lease._enter(task)
             except BaseException:
-                lease._abandon()  # It expired before the block began.
+                lease._abandon()  # A signal arrived before the block began.
                 raise
         self._blocks.enter(task, frame, lease, scope)
         return lease
@@ -193,7 +193,7 @@ class SyncManager(Manager[S]):
             try:
                 lease._enter()
             except BaseException:
-                lease._abandon()  # It expired, or a signal arrived, before the block began.
+                lease._abandon()  # A signal arrived before the block began.
                 raise
         self._blocks.enter(thread, frame, lease, scope)
         return lease

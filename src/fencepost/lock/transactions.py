@@ -133,9 +133,9 @@ class Holding:
     def keep(self, lease: LeaseState) -> bool:
         """Hand a lease over to the holder's transactions. Return False if none needs it."""
         written = self._watch.stop()
+        del self._watch  # The caller may keep the lease, but the watch refers to rows.
         if not (written or self._transactions):
             return False
-        del self._watch  # It refers to the rows of sessions.
         self._transactions = tuple(dict.fromkeys([*self._transactions, *written]))
         self.loop = running_loop() if isinstance(self._port, AsyncPort) else None
         return self.pass_on(lease)

@@ -153,7 +153,6 @@ class AsyncBlock(Releasable):
     def _enter(self, task: asyncio.Task[Any] | None) -> None:
         if self._guard is not None:
             raise self._already_entered()
-        self.check()
         self._guard = CancelOnLoss(self, task)
 
     async def _exit(self, error: BaseException | None) -> None:
@@ -172,6 +171,7 @@ class AsyncBlock(Releasable):
 
     async def __aenter__(self) -> Self:
         scope = statement_scope(self)
+        self.check()
         self._enter(None)
         self._bind(scope)
         return self
@@ -192,7 +192,6 @@ class SyncBlock(Releasable):
     _entered = False
 
     def _enter(self) -> None:
-        self.check()
         if self._entered:
             raise self._already_entered()
         self._entered = True
@@ -206,6 +205,7 @@ class SyncBlock(Releasable):
 
     def __enter__(self) -> Self:
         scope = statement_scope(self)
+        self.check()
         self._enter()
         self._bind(scope)
         return self

@@ -23,13 +23,13 @@ _not_before = 0.0
 def is_stream(frame: FrameType | None) -> bool:
     """Return whether the code that called fencepost is a generator, other than a context manager."""
     while frame is not None:
-        caller = frame.f_back
         if frame.f_code.co_flags & _GENERATOR:
+            caller = frame.f_back
             if caller is None or caller.f_globals.get("__name__") != "contextlib":
                 return True
         elif not frame.f_globals.get("__name__", "").startswith(("fencepost.", "contextlib")):
             return False
-        frame = caller
+        frame = frame.f_back
     return False
 
 

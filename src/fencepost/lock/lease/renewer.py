@@ -14,6 +14,7 @@ collection comes.
 from __future__ import annotations
 
 import math
+import os
 import threading
 import weakref
 from collections import Counter
@@ -96,6 +97,7 @@ class LeaseRenewer(Service):
         sweeper: Removes the keys of crashed holders while this renewer is in use.
 
     Attributes:
+        pid: The process that owns the leases. A forked child gets a renewer of its own.
         lateness: The longest delay of any renewal so far, in seconds.
         counts: Totals of ``renewed``, ``lost``, ``expired`` and ``failed``.
     """
@@ -109,6 +111,7 @@ class LeaseRenewer(Service):
         hook: Hook,
         sweeper: Sweeper | None = None,
     ) -> None:
+        self.pid = os.getpid()
         self.lateness = 0.0
         self.counts: Counter[str] = Counter()
         self._transport = transport
@@ -266,7 +269,8 @@ class LeaseRenewer(Service):
             lease = entry.lease()
             if lease is None:
                 # It may have been released or handed over since the copy.
-                if self._held.get(attempt) is entry and self._held.pop(attempt, None):
+                if self._held.get(attempt) is entry:
+                    self._held.pop(attempt, None)
                     reason = "its thread or task ended without release(), so it will expire"
                     self.emit(LeaseEnded(entry.name, entry.owner, entry.fence, reason))
             elif lease.until <= now:
