@@ -26,6 +26,7 @@ pytest_plugins = [
     "support.crashes",
     "support.durations",
     "support.flushers",
+    "support.following",
     "support.garbage",
     "support.network.plugin",
     "support.open_files",

@@ -13,7 +13,7 @@ import json, sys
 import sqlalchemy as sa
 from sqlalchemy import orm
 from fencepost import Client
-from fencepost.integrations.sqlalchemy import invalidate_on_commit, track_changes, track_deletions
+from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.jobs import outbox
 from fencepost.likes import SqlLikes
 
@@ -39,7 +39,6 @@ with Client.from_url(url, namespace=namespace, timeout=60) as client:
     store.create_tables()
     outbox.create_tables(engine)
     likes = client.likes("posts", store=store)
-    track_deletions(likes)
     with orm.Session(engine) as session, session.begin():
         cache.write_through(1, 1, lambda id: session.execute(sa.insert(Post).values(id=id)))
         invalidate_on_commit(session, cache, 2)
@@ -48,7 +47,7 @@ with Client.from_url(url, namespace=namespace, timeout=60) as client:
         cache.get(2, lambda: connection.scalar(sa.select(Post.id)), session=connection)
         connection.execute(sa.delete(Like).filter_by(user_id=8))
     seen = {"site": is_slow()}
-    track_changes(likes)
+    sa.event.listen(sa.Engine, "after_execute", lambda *_: None)
     print(json.dumps(seen | {"control": is_slow()}))
 engine.dispose()
 """

@@ -6,9 +6,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, relationship
 
-from fencepost.integrations.sqlalchemy import _tracker, track_changes
 from fencepost.likes import SqlLikes
-from fencepost.likes.sql.writing import removals
+from fencepost.likes.following import ledger, writes
 from integrations.own_view import OPTIONS
 
 POSTS = range(5)
@@ -48,7 +47,7 @@ def lines_run(action):
     def trace(frame, event, _):
         nonlocal lines
         lines += event == "line"
-        return trace if frame.f_code.co_filename in (removals.__file__, _tracker.__file__) else None
+        return trace if frame.f_code.co_filename in (ledger.__file__, writes.__file__) else None
 
     earlier = sys.gettrace()
     sys.settrace(trace)
@@ -60,9 +59,8 @@ def lines_run(action):
 
 
 @pytest.mark.parametrize("keeps", ["nothing", "totals", "hook"])
-def test_each_deleted_user_costs_the_same(client, sqlite_url, monkeypatch, keeps):
-    """Half of the users are orphans, which the flush finds one at a time."""
-    monkeypatch.setattr(_tracker, "_trackers", {})
+def test_each_deleted_user_costs_the_same(client, sqlite_url, followed_sql, keeps):
+    """Half of the users are orphans."""
     engine, reported = sa.create_engine(sqlite_url), []
     Base.metadata.create_all(engine)
     store = SqlLikes(
@@ -74,7 +72,7 @@ def test_each_deleted_user_costs_the_same(client, sqlite_url, monkeypatch, keeps
         on_flush=(lambda _, added, removed: reported.extend(removed)) if keeps == "hook" else None,
     )
     store.create_tables()
-    track_changes(client.likes("posts", store=store, **OPTIONS))
+    client.likes("posts", store=store, **OPTIONS)
 
     def lines_per_user(users):
         reported.clear()
@@ -84,13 +82,13 @@ def test_each_deleted_user_costs_the_same(client, sqlite_url, monkeypatch, keeps
             session.add(club)
             for post in POSTS:
                 session.merge(Post(id=post, count=users))
-            session.flush()
+            session.commit()
             pairs = [(post, user) for post in POSTS for user in range(users)]
             session.connection().exec_driver_sql("INSERT INTO likes VALUES (?, ?)", pairs)
             for user in members[::2]:
                 session.delete(user)
             club.members.clear()
-            lines = lines_run(session.flush)
+            lines = lines_run(session.commit)
             assert session.scalars(sa.select(Like)).all() == []
             total = session.scalar(sa.select(sa.func.max(Post.count)))
         assert total == (0 if keeps == "totals" else users)

@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 
 from fencepost import Client
-from fencepost.integrations.sqlalchemy import _tracker, track_changes
+from fencepost.likes.following import followers
 from integrations.own_view import OPTIONS, Site, shown
 
 with_control = pytest.mark.parametrize("takes_step", [True, pytest.param(False, id="control")])
@@ -18,7 +18,6 @@ class Process:
         self.client = connect()
         if setup == "own view":
             self.likes = self.client.likes("posts", store=site.store(), **OPTIONS)
-            track_changes(self.likes)
             self.click = site.click
             return
         store = site.store(
@@ -29,8 +28,7 @@ class Process:
 
 
 @pytest.fixture
-def site(database_url, monkeypatch):
-    monkeypatch.setattr(_tracker, "_trackers", {})
+def site(database_url, followed_sql):
     site = Site(database_url)
     site.count_in_listeners()
     site.notified = []
@@ -86,7 +84,7 @@ def test_invalidate_all_shows_the_clicks_of_processes_without_tracking(
     new = start("own view")
     assert shown(new.likes) == set()
     with monkeypatch.context() as old_process:
-        old_process.setattr(_tracker, "_trackers", {})
+        old_process.setattr(followers, "_followers", [])
         site.click(1, 1)
     if takes_step:
         new.likes.invalidate_all()

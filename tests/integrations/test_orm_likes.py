@@ -1,8 +1,8 @@
-"""``attach()`` and ``track_deletions()`` with SQLAlchemy's ORM."""
+"""``attach()``, and the deletion of items and users, with SQLAlchemy's ORM."""
 
 import socket
+from collections import defaultdict
 from types import SimpleNamespace
-from unittest import mock
 
 import pydantic
 import pytest
@@ -12,9 +12,11 @@ from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, relationship
 from werkzeug.local import LocalProxy
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost.integrations.sqlalchemy import _deletions, _tracker, track_deletions
+from fencepost.integrations.sqlalchemy import track_deletions
 from fencepost.likes import AsyncSqlLikes, LikeOptions, LikeStatus, SqlLikes
 from fencepost.likes.base import engine_of
+from fencepost.likes.following import followers
+from fencepost.likes.sql.mapping.cascades import Cascades
 from support.servers.databases import async_url
 from support.servers.valkey import ServerProcess
 from support.until import until
@@ -22,7 +24,7 @@ from support.worlds.likes import NEVER
 
 OPTIONS = LikeOptions(shards=1, flush_delay=NEVER, load_timeout=60)
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("followed_sql")]
 
 
 def define_models(style):
@@ -77,9 +79,8 @@ def style():
 
 
 @pytest.fixture
-def site(client, database_url, style, monkeypatch):
+def site(client, database_url, style):
     """Three users with a post each. User 1 has a pending like, and so has post 1."""
-    monkeypatch.setattr(_tracker, "_trackers", {})
     site = define_models(style)
     site.engine = sa.create_engine(database_url)
     if style == "database" and site.engine.name == "sqlite":
@@ -129,27 +130,14 @@ def delete_user(site):
 
 @pytest.mark.parametrize("style", ["no relationship", "cascade", "secondary"])
 def test_user_is_deleted_with_posts_comments_and_likes(site):
-    track_deletions(site.likes)
-    track_deletions(site.likes, user=site.User.id)  # It replaces the first call.
     delete_user(site)
     assert counts(site) == {2: 1, 3: 0}
     assert sorted(site.removed) == [(1, 1), (1, 2), (2, 1)]
 
 
 @on_sqlite
-@pytest.mark.parametrize("style", ["cascade"])
-def test_control_deletion_in_an_untracked_database_leaves_the_counts(site, caplog):
-    _tracker._warn_about_address.cache_clear()
-    track_deletions(site.likes, bind=sa.create_engine("sqlite://"))
-    delete_user(site)
-    assert site.likes.status(2).count == 2
-    assert "was not tracked" in caplog.text
-
-
-@on_sqlite
 @pytest.mark.parametrize("style", ["set null"])
 def test_saved_likes_without_their_user_still_count(site):
-    track_deletions(site.likes)
     delete_user(site)
     assert counts(site) == {2: 2, 3: 0}
 
@@ -157,7 +145,6 @@ def test_saved_likes_without_their_user_still_count(site):
 @on_sqlite
 @pytest.mark.parametrize("style", ["cascade before set null"])
 def test_cascade_of_the_orm_outranks_the_foreign_key(site):
-    track_deletions(site.likes)
     delete_user(site)
     assert counts(site) == {2: 1, 3: 0}
 
@@ -165,7 +152,6 @@ def test_cascade_of_the_orm_outranks_the_foreign_key(site):
 @pytest.mark.parametrize("style", ["database"])
 @pytest.mark.parametrize("model", ["User", "Team"])
 def test_cascades_of_the_database_are_followed(site, model):
-    track_deletions(site.likes)
     site.session.add_all([site.Team(id=1), site.Team(id=2, parent_id=1)])
     site.session.flush()
     site.session.get(site.User, 1).team_id = 2
@@ -183,8 +169,7 @@ def test_cascades_of_the_database_are_followed(site, model):
 @on_sqlite
 @pytest.mark.parametrize("style", ["database"])
 def test_control_cascade_that_is_not_followed_leaves_the_item_cached(site, monkeypatch):
-    monkeypatch.setattr(_tracker.Tracker, "expect_cascade", lambda *_: None)
-    track_deletions(site.likes)
+    monkeypatch.setattr(Cascades, "follow", lambda *_: defaultdict(set))
     site.likes.like(3, 2)
     site.likes.drain(60)
     site.likes.preload([3])
@@ -197,7 +182,6 @@ def test_control_cascade_that_is_not_followed_leaves_the_item_cached(site, monke
 @on_sqlite
 @pytest.mark.parametrize("style", ["database"])
 def test_item_that_escapes_a_cascade_keeps_its_likes(site):
-    track_deletions(site.likes)
 
     @sa.event.listens_for(site.User, "before_delete")
     def give_posts_away(mapper, connection, user):
@@ -209,7 +193,6 @@ def test_item_that_escapes_a_cascade_keeps_its_likes(site):
 
 @on_sqlite
 def test_pending_like_of_the_users_own_post_is_dropped_without_a_warning(site, caplog):
-    track_deletions(site.likes)
     site.likes.like(3, 3)
     site.session.delete(site.session.get(site.User, 3))
     site.session.commit()
@@ -220,7 +203,6 @@ def test_pending_like_of_the_users_own_post_is_dropped_without_a_warning(site, c
 @on_sqlite
 @pytest.mark.parametrize("style", ["database"])
 def test_pending_likes_of_several_users_are_dropped_without_a_warning(site, caplog):
-    track_deletions(site.likes)
     users = [site.User(id=4), site.User(id=5)]
     site.session.add_all(users)
     site.session.commit()
@@ -235,7 +217,6 @@ def test_pending_likes_of_several_users_are_dropped_without_a_warning(site, capl
 
 def test_rollbacks_keep_all_likes_and_an_orphan_loses_them(site):
     session = site.session
-    track_deletions(site.likes)
     for begin in (session.begin, session.begin_nested):
         transaction = begin()
         session.delete(session.get(site.User, 1))
@@ -256,7 +237,6 @@ def test_deletion_that_a_listener_cancels_keeps_all_likes(site):
         post = session.get(site.Post, 1)
         session.add_all([post, *post.comments])
 
-    track_deletions(site.likes)
     with site.session.no_autoflush:
         for number in (1, 2):
             site.session.delete(site.session.get(site.Post, number))
@@ -273,7 +253,6 @@ def test_like_that_is_flushed_just_after_the_commit_does_not_count(site, monkeyp
         return submit(*args)
 
     monkeypatch.setattr(deletions, "submit", flush_first)
-    track_deletions(site.likes)
     delete_user(site)
     assert counts(site) == {2: 1, 3: 0}
 
@@ -283,7 +262,7 @@ def test_commit_succeeds_while_redis_is_down(site):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with Client.from_url(f"redis://127.0.0.1:{closed.getsockname()[1]}", timeout=0.1) as down:
-            track_deletions(down.likes("posts", store=site.store, options=OPTIONS))
+            down.likes("posts", store=site.store, options=OPTIONS)
             delete_user(site)
     assert site.session.get(site.Post, 2).count == 1
 
@@ -294,7 +273,8 @@ async def test_async_session(site, database_url, server_url, namespace, api):
     client = AsyncClient.from_url(server_url, namespace=namespace, timeout=30)
     async with client, AsyncSession(engine) as session:
         likes = client.likes("posts", store=AsyncSqlLikes(engine, **site.tables), options=OPTIONS)
-        track_deletions(likes if api == "async" else site.likes)
+        if api == "sync":
+            followers._followers.pop()
         post = await session.get(site.Post, 2)
         await session.delete(await session.get(site.User, 1))
         await session.commit()  # It expires the post, whose attributes cannot be read now.
@@ -313,7 +293,6 @@ async def test_async_deletion_is_retried_after_the_server_was_full(site, databas
         async with client, AsyncSession(engine) as session:
             store = AsyncSqlLikes(engine, **site.tables)
             likes = client.likes("posts", store=store, options=OPTIONS)
-            track_deletions(likes)
             session.add(site.User(id=4))
             await session.commit()
             await likes.like(2, 4)
@@ -326,6 +305,28 @@ async def test_async_deletion_is_retried_after_the_server_was_full(site, databas
             assert await likes.status(2, 4) == LikeStatus(False, 2)
     await engine.dispose()
     assert "was lost" not in caplog.text
+
+
+@pytest.mark.parametrize("style", ["database"])
+@pytest.mark.parametrize("in_session", [True, False])
+def test_statement_deletes_a_user_with_posts_and_likes(site, in_session):
+    with Session(site.engine) if in_session else site.engine.connect() as db:
+        db.execute(sa.delete(site.Post).filter_by(number=2, author_id=3))  # It matches nothing.
+        db.execute(sa.delete(site.User).where(site.User.id < 2))
+        db.commit()
+    assert counts(site) == {2: 1, 3: 0}
+    assert site.removed == [(2, 1)]
+
+
+@on_sqlite
+@pytest.mark.parametrize("style", ["secondary"])
+def test_hook_gets_the_likes_that_were_cleared_before_their_user_is_deleted(site):
+    user = site.session.get(site.User, 1)
+    user.liked.clear()
+    site.session.flush()
+    delete_user(site)
+    assert counts(site) == {2: 1, 3: 0}
+    assert sorted(site.removed) == [(1, 1), (1, 2), (2, 1)]
 
 
 @on_sqlite
@@ -356,22 +357,9 @@ def test_wrong_arguments_are_refused(site):
             track_deletions(**{"likes": site.likes} | options)
 
 
-def trackers_that_read_late(session, mapper):
-    """Make each tracker read a user's likes only when it removes them."""
-    return [
-        (mock.Mock(wraps=tracker, site_counts=False, lock=mock.Mock()), connection)
-        for tracker, connection in _tracker.trackers_of(session, mapper)
-    ]
-
-
 @on_sqlite
-@pytest.mark.parametrize("how", ["delete", "orphan", "control"])
-def test_deleted_user_lowers_the_counts_of_each_kind_in_a_shared_table(
-    client, database_url, monkeypatch, how
-):
-    monkeypatch.setattr(_tracker, "_trackers", {})
-    if how == "control":
-        monkeypatch.setattr(_deletions, "trackers_of", trackers_that_read_late)
+@pytest.mark.parametrize("how", ["delete", "orphan"])
+def test_deleted_user_lowers_the_counts_of_each_kind_in_a_shared_table(client, database_url, how):
     site = define_models("no relationship")
     site.Team.members = relationship(site.User, cascade="all, delete-orphan")
     site.Comment.count = mapped_column(sa.Integer, default=0)
@@ -406,7 +394,6 @@ def test_deleted_user_lowers_the_counts_of_each_kind_in_a_shared_table(
             )
             store.create_tables()
             caches.append(client.likes(item.class_.__name__, store=store, options=OPTIONS))
-            track_deletions(caches[-1])
             for user in (1, 2, 3):
                 caches[-1].like(1, user, durability="committed")
         assert caches[0].forget_user(3) == 1
@@ -415,11 +402,7 @@ def test_deleted_user_lowers_the_counts_of_each_kind_in_a_shared_table(
         session.commit()
         assert session.execute(sa.select(site.Post.count)).scalar_one() == 1
         comment_count = session.execute(sa.select(site.Comment.count)).scalar_one()
-    if how == "control":
-        assert comment_count == 3
-        assert removed == [(1, 3), (1, 1)]
-    else:
-        assert comment_count == 2
-        assert [cache.status(1).count for cache in caches] == [1, 2]
-        assert removed == [(1, 3), (1, 1), (1, 1)]
+    assert comment_count == 2
+    assert [cache.status(1).count for cache in caches] == [1, 2]
+    assert removed == [(1, 3), (1, 1), (1, 1)]
     engine.dispose()

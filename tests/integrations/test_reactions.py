@@ -12,15 +12,11 @@ from fencepost import AsyncClient, Client, Refused
 from fencepost.integrations import prometheus
 from fencepost.integrations.fastapi import lifespan
 from fencepost.integrations.flask import FlaskClient
-from fencepost.integrations.sqlalchemy import _tracker, track_changes, track_deletions
 from fencepost.likes import AsyncSqlLikes
 from fencepost.observe import Flushed, SetAside
 from support.worlds.forum import LIKES, OPTIONS, VOTES, Emoji, Forum, Post, User, Vote
 
-
-@pytest.fixture(autouse=True)
-def _own_trackers(monkeypatch):
-    monkeypatch.setattr(_tracker, "_trackers", {})
+pytestmark = pytest.mark.usefixtures("followed_sql")
 
 
 @pytest.fixture
@@ -34,8 +30,6 @@ def test_deletions_correct_each_count_and_the_score_and_call_the_hook(database_u
     with Forum(database_url) as forum, Session(forum.engine) as session:
         votes = forum.votes(client, forum.store(on_flush=lambda _, __, gone: removed.extend(gone)))
         emoji = forum.emoji(client)
-        track_deletions(votes)
-        track_deletions(emoji)
         for vote in (1, 1, 1), (1, 2, -1), (2, 1, -1), (2, 3, 1):
             votes.react(*vote)
         for reaction in (1, 1, "eyes"), (1, 1, "heart"), (1, 2, "heart"):
@@ -63,7 +57,6 @@ def test_deletions_correct_each_count_and_the_score_and_call_the_hook(database_u
 
 def test_deletion_removes_withdrawn_votes_without_counting_them(forum, client):
     votes = forum.votes(client, forum.store(on_unlike={"value": 0}), durability="committed")
-    track_changes(votes)
     votes.react(1, 1, 1)
     votes.react(1, 2, 1)
     votes.unreact(1, 1)
@@ -74,20 +67,18 @@ def test_deletion_removes_withdrawn_votes_without_counting_them(forum, client):
     assert forum.columns() == (1, 0, 1)
 
 
-@pytest.mark.parametrize("track", [track_changes, track_deletions])
-def test_own_view_shows_only_if_changes_are_tracked(forum, client, track):
+def test_own_view_shows_only_if_changes_are_tracked(forum, client):
     forum.sql("INSERT INTO vote VALUES (1, 1, 1)")
     forum.sql("INSERT INTO emoji VALUES (1, 1, 'eyes')")
     caches = forum.votes(client, forum.store(counts=None, score=None)), forum.emoji(client)
     for cache in caches:
-        track(cache)
         cache.preload([1])
     with Session(forum.engine) as session, session.begin():
         session.get(Vote, (1, 1)).value = -1
         session.delete(session.get(Emoji, (1, 1, "eyes")))
         session.add(Emoji(post_id=1, user_id=1, name="🎉"))
     shown = [cache.status(1, 1).mine for cache in caches]
-    assert shown == ([{-1}, {"🎉"}] if track is track_changes else [{1}, {"eyes"}])
+    assert shown == [{-1}, {"🎉"}]
     assert forum.columns() == (0, 0, 0)
 
 
@@ -95,7 +86,6 @@ async def test_async_cache_is_tracked_only_in_an_async_session(forum, server_url
     engine = create_async_engine(forum.engine.url.set(drivername="sqlite+aiosqlite"))
     async with AsyncClient.from_url(server_url, namespace=namespace, timeout=30) as client:
         votes = forum.votes(client, AsyncSqlLikes(engine, **VOTES))
-        track_changes(votes)
         await votes.react(1, 1, -1, durability="committed")
         with Session(forum.engine) as session:
             session.delete(session.get(User, 1))

@@ -5,11 +5,9 @@ from types import SimpleNamespace
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Session, registry
-from sqlalchemy.orm.exc import UnmappedColumnError
 
-from fencepost.integrations.sqlalchemy import _changes, _tracker, track_changes
+from fencepost.integrations.sqlalchemy import track_deletions
 from fencepost.likes import SqlLikes
-from fencepost.likes.sql.mapping.mapped import mapped_column
 from integrations.own_view import OPTIONS
 
 on_one_table = pytest.mark.parametrize("site", ["single"], indirect=True)
@@ -43,10 +41,9 @@ def family(base, inheritance, name, *columns):
 
 
 @pytest.fixture(params=["single", "joined", "concrete"])
-def site(request, client, tmp_path, monkeypatch):
+def site(request, client, tmp_path, followed_sql):
     class Base(DeclarativeBase): ...
 
-    monkeypatch.setattr(_tracker, "_trackers", {})
     post, *other_items = family(Base, request.param, "items", "number")
     user, *other_users = family(Base, request.param, "users", "number")
     like, *other_likes = family(Base, request.param, "likes", "post_id", "user_id")
@@ -57,7 +54,7 @@ def site(request, client, tmp_path, monkeypatch):
     )
     store.create_tables()
     likes = client.likes("posts", store=store, **OPTIONS)
-    track_changes(likes, user=user.number)
+    track_deletions(likes, user=user.number)
     with Session(engine) as session:
         site = SimpleNamespace(
             session=session,
@@ -102,16 +99,6 @@ def test_only_the_tracked_classes_change_the_likes(site):
 
 
 @on_one_table
-def test_control_a_sibling_does_not_map_every_column_of_its_table(site, monkeypatch):
-    def any_column_of_the_table(mapper, column):
-        return mapper.get_property_by_column(mapped_column(mapper, column))
-
-    monkeypatch.setattr(_changes, "attribute_of", any_column_of_the_table)
-    with pytest.raises(UnmappedColumnError):
-        write_relatives(site)
-
-
-@on_one_table
 def test_class_without_a_discriminator_may_omit_the_item(site):
     class AnyLike: ...
 
@@ -119,17 +106,3 @@ def test_class_without_a_discriminator_may_omit_the_item(site):
     site.session.delete(site.session.get(AnyLike, 1))
     site.session.commit()
     assert site.likes.status(1).count == 0
-
-
-@on_one_table
-def test_statement_warns_only_if_its_class_can_be_a_like(site, caplog):
-    _changes._warn_about_statement.cache_clear()
-    *_, sibling, parent = site.relatives
-    site.session.execute(sa.insert(sibling), [{"note": 1}])
-    site.session.query(sibling).filter_by(note=1).delete()
-    site.session.query(site.Like).filter_by(post_id=1).delete()
-    site.session.commit()
-    assert site.likes.status(1).count == 0
-    assert "track_changes()" not in caplog.text
-    site.session.query(parent).filter_by(id=1).delete()
-    assert "cannot follow" in caplog.text

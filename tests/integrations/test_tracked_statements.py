@@ -1,4 +1,4 @@
-"""``track_changes()`` follows the INSERT, UPDATE and DELETE statements that name their items."""
+"""A like cache follows every INSERT, UPDATE and DELETE statement, without a call."""
 
 import contextlib
 
@@ -10,51 +10,27 @@ from sqlalchemy.orm import DeclarativeBase, Session, aliased, mapped_column, rel
 
 from fencepost import AsyncClient
 from fencepost._core import undocumented
-from fencepost.integrations.sqlalchemy import (
-    _changes,
-    _tracker,
-    track_changes,
-    track_deletions,
-)
 from fencepost.likes import AsyncSqlLikes
+from fencepost.likes.following.followers import Follower
 from integrations.own_view import OPTIONS, POSTS, Site, shown
 from support.servers.databases import async_url
 
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 on_postgres = pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
-pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture(autouse=True)
-def warnings(monkeypatch, caplog):
-    """A function that takes the warnings logged so far. A test must leave none."""
-    monkeypatch.setattr(_tracker, "_trackers", {})
-    _changes._warn_about_statement.cache_clear()
-    _changes._warn_about_failure.cache_clear()
-    _changes._warn_about_user.cache_clear()
-    taken = []
-
-    def take():
-        records = [r for r in caplog.get_records("call") if "invalidate()" in r.getMessage()]
-        new = records[len(taken) :]
-        taken.extend(new)
-        return [record.getMessage() for record in new]
-
-    yield take
-    assert take() == []
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("followed_sql")]
 
 
 @pytest.fixture
 def invalidated(monkeypatch):
     """The items of each invalidation that tracking has sent."""
     calls = []
-    invalidate = _tracker.Tracker.invalidate
+    update = Follower.update_cache
 
-    def record(tracker, items, **options):
-        calls.append(set(items))
-        invalidate(tracker, items, **options)
+    def record(follower, items, users, changed):
+        calls.append(changed)
+        update(follower, items, users, changed)
 
-    monkeypatch.setattr(_tracker.Tracker, "invalidate", record)
+    monkeypatch.setattr(Follower, "update_cache", record)
     return calls
 
 
@@ -73,12 +49,11 @@ def session(site):
 
 @pytest.fixture
 def likes(client, site):
-    return tracked(client, site.store())
+    return tracked(client, site.store(count=site.Post.count))
 
 
-def tracked(client, store, track=track_changes):
+def tracked(client, store):
     likes = client.likes("posts", store=store, **OPTIONS)
-    track(likes)
     likes.preload(POSTS)
     return likes
 
@@ -145,10 +120,9 @@ def test_pages_follow_statements_that_name_their_items(site, likes, session, inv
 
 
 @on_sqlite
-@pytest.mark.parametrize("track", [track_changes, pytest.param(track_deletions, id="control")])
-def test_query_delete_shows_without_another_statement(site, client, session, track):
+def test_query_delete_shows_without_another_statement(site, client, session):
     site.click(1, 1)
-    likes = tracked(client, site.store(), track)
+    likes = tracked(client, site.store())
     verbs = []
     sa.event.listen(
         session.connection(), "before_cursor_execute", lambda *args: verbs.append(args[2][:6])
@@ -156,7 +130,7 @@ def test_query_delete_shows_without_another_statement(site, client, session, tra
     session.query(site.Like).filter_by(post_id="1", user_id="1").delete()
     session.commit()
     assert verbs == ["DELETE"]
-    assert shown(likes) == (set() if track is track_changes else {(1, 1)})
+    assert shown(likes) == set()
 
 
 @on_sqlite
@@ -200,50 +174,55 @@ def test_other_spellings_of_a_statement(client, site, session, invalidated):
         assert shown(likes) == site.rows()
 
 
-@on_postgres
-def test_statement_with_unknown_items_warns_once(site, likes, session, warnings, invalidated):
+def test_statement_that_does_not_name_its_items(site, likes, session, invalidated):
     like = site.Like
     table = like.__table__
     other = table.alias()
-    first_post = sa.select(sa.func.min(site.Post.id)).scalar_subquery()
-    site.click(1, 1)
-    invalidated.clear()
-    for statement, *parameters in [
-        (sa.delete(like).filter_by(user_id=1),),
-        (sa.delete(like),),
-        (sa.delete(like).where((like.post_id == 1) | (like.user_id == 1)),),
-        (sa.delete(like).where(like.post_id != 1),),
-        (sa.delete(like).where(like.post_id.not_in([1])),),
-        (sa.delete(like).where(like.post_id.in_(sa.select(site.Post.id))),),
-        (table.delete().where(other.c.post_id == 1, other.c.user_id == table.c.user_id),),
-        (sa.update(like).filter_by(post_id=1).values(post_id=like.post_id + 1),),
-        (sa.update(like), [{"id": 1, "post_id": 2}]),
-        (table.insert().values([row(2, 2), row(first_post, 2)]),),
-        (table.insert().from_select(["post_id", "user_id"], sa.select(site.Post.id, 3)),),
-        (upsert(site, {"id": 1, **row(2, 1)}, lambda new: {"post_id": new.post_id}, ["id"]),),
-        (sa.select(table.delete().filter_by(post_id=1).returning(table.c.id).cte()),),
-        (sa.lambda_stmt(lambda: table.delete().where(table.c.post_id == 1)),),
-    ]:
-        for _ in range(2):
-            session.execute(statement, *parameters)
-            session.rollback()
-        logged = warnings()
-        assert ["cannot follow" in each for each in logged] == [True], (logged, str(statement))
-
-    for users in ([1], [1, 2]):
-        session.query(like).where(like.user_id.in_(users)).delete()
+    post = sa.select(sa.func.min(site.Post.id)).scalar_subquery()
+    pairs = sa.bindparam("pairs", expanding=True)
+    statements = [
+        ({1, 2}, sa.delete(like).filter_by(user_id=1)),
+        ({1, 2}, sa.delete(like)),
+        ({2}, sa.delete(like).filter_by(id=2)),
+        ({2}, sa.delete(like).where(like.post_id.not_in([1]))),
+        ({1}, sa.delete(like).where(like.post_id == post)),
+        ({1, 2}, table.delete().where(like.id == sa.bindparam("n")), [{"n": 1}, {"n": 2}]),
+        ({2}, table.delete().where(sa.tuple_(like.id, like.value).in_(pairs)), {"pairs": [(2, 1)]}),
+        ({1, 2}, sa.update(like).filter_by(id=3).values(post_id=like.post_id + 1)),
+        ({1, 2}, sa.update(like), [{"id": 3, "post_id": 2}]),
+        ({1, 2}, table.insert().from_select(["post_id", "user_id"], sa.select(site.Post.id, 3))),
+        *(({n}, sa.lambda_stmt(delete_of(table, n))) for n in POSTS),
+    ]
+    if site.engine.name == "postgresql":
+        statements += [
+            ({1}, table.delete().where(other.c.id == 3, other.c.user_id == table.c.user_id)),
+            ({1}, sa.select(table.delete().filter_by(post_id=1).returning(table.c.id).cte())),
+            ({2}, sa.select(table.delete().filter_by(post_id=2).returning(table.c.id).cte())),
+        ]
+    for items, statement, *parameters in statements:
+        session.execute(table.delete())
+        rows = [{"id": 1, **row(1, 1)}, {"id": 2, **row(2, 1)}, {"id": 3, **row(1, 2)}]
+        session.execute(table.insert(), rows)
+        if site.engine.name == "postgresql":
+            session.execute(sa.text("SELECT setval('likes_id_seq', 9)"))
         session.commit()
-    assert (len(warnings()), invalidated) == (1, [])
+        before = shown(likes)
+        invalidated.clear()
+        session.execute(statement, *parameters)
+        session.commit()
+        assert invalidated == [items], str(statement)
+        assert shown(likes) == site.rows() != before
 
 
-def test_upsert_that_gives_the_id_of_a_like_warns(site, likes, session, warnings):
+def delete_of(table, post):
+    return lambda: table.delete().where(table.c.post_id == post)
+
+
+def test_upsert_that_may_move_any_like_drops_every_item(site, client, session):
     site.click(1, 1)
-    shown(likes)
+    likes = tracked(client, site.store())
     session.execute(upsert(site, {"id": 1, **row(2, 1)}, lambda new: {"post_id": 2}, ["id"]))
     session.commit()
-    assert len(warnings()) == 1
-    assert shown(likes) == {(1, 1), (2, 1)}
-    likes.invalidate(1)
     assert shown(likes) == {(2, 1)}
 
 
@@ -291,7 +270,7 @@ def test_flush_invalidates_once_with_the_statements_of_its_listeners(
     assert invalidated == [{1, 2}, {1}, {1}]
 
 
-def test_own_statements_neither_invalidate_nor_warn(site, client, session, invalidated):
+def test_own_statements_are_not_followed(site, client, session, invalidated):
     def hook(connection, added, removed):
         connection.execute(sa.update(site.Like).values(user_id=site.Like.user_id))
 
@@ -304,23 +283,24 @@ def test_own_statements_neither_invalidate_nor_warn(site, client, session, inval
     assert invalidated == []
     session.delete(session.get(site.User, 4))
     session.commit()
-    assert (invalidated, site.rows()) == ([], {(1, 3)})
+    assert (invalidated, site.rows()) == ([set()], {(1, 3)})
     with site.engine.connect() as connection:
         assert not undocumented.has_application_listeners(
             connection, "after_execute", "begin", "commit"
         )
 
 
-def test_connection_without_a_session_warns_and_never_waits_for_redis(
-    site, likes, warnings, invalidated
-):
-    with site.engine.begin() as connection:
-        with Session(connection) as session:
-            session.get(site.Post, 1)
-        for user in (1, 2):
-            connection.execute(add(site, 1, user))
-    assert ["in a session" in each for each in warnings()] == [True]
-    assert invalidated == []
+def test_connection_without_a_session(site, likes):
+    with site.engine.connect() as connection:
+        connection.execute(add(site, 1, 1))
+        savepoint = connection.begin_nested()
+        connection.execute(add(site, 1, 2))
+        savepoint.rollback()
+        with Session(connection) as session, session.begin():
+            session.add(site.Like(post_id=2, user_id=1))
+        assert shown(likes) == set()
+        connection.commit()
+        assert shown(likes) == {(1, 1), (2, 1)}
 
 
 def test_autocommit_invalidates_at_once(site, likes):
@@ -329,31 +309,18 @@ def test_autocommit_invalidates_at_once(site, likes):
         assert shown(likes) == {(1, 1)}
 
 
-@on_sqlite
-@pytest.mark.parametrize("broken", ["written_values", "followers_of"])
-def test_failure_of_tracking_only_warns(site, likes, session, warnings, monkeypatch, broken):
-    monkeypatch.setattr(_changes, broken, None)
-    for user in (1, 2):
-        session.execute(add(site, 1, user))
-    session.commit()
-    assert (site.rows(), len(warnings())) == ({(1, 1), (1, 2)}, 1)
-
-
 @pytest.mark.parametrize("api", ["sync", "async"])
-async def test_async_code(site, likes, database_url, server_url, namespace, api, warnings):
+async def test_async_code(site, likes, database_url, server_url, namespace, api):
     engine = create_async_engine(async_url(database_url))
     client = AsyncClient.from_url(server_url, namespace=namespace, timeout=30)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(engine.dispose)
         await stack.enter_async_context(client)
         if api == "async":
-            own = client.likes("posts", store=AsyncSqlLikes(engine, **site.tables), **OPTIONS)
-            track_changes(own)
+            store = AsyncSqlLikes(engine, **site.tables | {"count": site.Post.count})
+            own = client.likes("posts", store=store, **OPTIONS)
             await own.like(1, 4)
             await own.unlike(1, 4)
-            with Session(site.engine) as script, script.begin():
-                script.query(site.Like).filter_by(post_id=1).delete()
-            assert ["AsyncSession" in each for each in warnings()] == [True]
         async with AsyncSession(engine) as session, session.begin():
             await session.execute(add(site, 1, 1))
         assert shown(likes) == {(1, 1)}
@@ -374,43 +341,3 @@ def test_update_of_a_column_that_no_page_shows_keeps_the_cache(
     session.commit()
     assert invalidated == ([{1, 2}] if where else [])
     assert shown(likes) == (set() if where else {(1, 1)})
-
-
-def test_deleting_likes_by_their_user_warns_once(site, client, session, caplog):
-    site.click(1, 1)
-    tracked(client, site.store(where={"value": 1}), track_deletions)
-    like = site.Like
-    for criteria in [
-        like.user_id == 1,
-        like.user_id.in_([1, 2]),
-        like.user_id.in_(sa.select(site.User.id)),
-        (like.user_id == 1) & (like.value == 1),
-        (like.user_id == 1) | (like.post_id == 2),
-    ]:
-        _changes._warn_about_user.cache_clear()
-        caplog.clear()
-        for _ in range(2):
-            session.query(like).where(criteria).delete()
-            session.rollback()
-        assert caplog.text.count("forget_user()") == 1, str(criteria)
-
-
-@on_sqlite
-def test_other_deletions_do_not_advise_forget_user(site, client, session, caplog):
-    session.add_all(site.Like(post_id=post, user_id=user) for post in POSTS for user in (1, 2, 3))
-    session.add(site.Like(post_id=1, user_id=4, value=-1))
-    session.commit()
-    likes = tracked(client, site.store(where={"value": 1}), track_deletions)
-    likes.forget_user(1)
-    session.delete(session.get(site.User, 2))
-    criteria = [{"user_id": 1}, {"user_id": 4, "value": -1}, row(1, 3), {"post_id": 2}]
-    deleted = [session.query(site.Like).filter_by(**each).delete() for each in criteria]
-    assert deleted == [0, 1, 1, 1]
-    assert "forget_user()" not in caplog.text
-
-
-@on_sqlite
-def test_tracked_changes_also_advise_forget_user(site, likes, session, warnings):
-    session.query(site.Like).filter_by(user_id=1).delete()
-    (warning,) = warnings()
-    assert "forget_user()" in warning

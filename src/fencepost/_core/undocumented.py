@@ -170,6 +170,27 @@ def assigned_rows(statement: Any) -> list[dict[Any, Any]]:
     return rows or [dict(ordered or statement._values or {})]  # noqa: SLF001
 
 
+def selected_columns(insert: Any) -> dict[str, Any]:
+    """Return the source of each column of ``from_select()`` by its key, or else none."""
+    names = getattr(insert, "_select_names", None) or ()
+    query = insert.select
+    if not hasattr(query, "with_only_columns") or len(query.selected_columns) != len(names):
+        return {}
+    labels = (column.label(None) for column in query.selected_columns)  # A constant has no name.
+    rows = query.with_only_columns(*labels, maintain_column_froms=True).subquery()
+    return dict(zip(names, rows.c, strict=True))
+
+
+def without_lambda(statement: Any) -> Any:
+    """Return the statement of a ``lambda_stmt()`` with its current values, or else the argument."""
+    return getattr(statement, "_resolved", statement)
+
+
+def expanded_parameters(context: Any) -> dict[str, list[str]]:
+    """Return the parameters over which each list of an IN has been spread, or else none."""
+    return getattr(context, "_expanded_parameters", {})
+
+
 def conflict_updates(insert: Any) -> list[tuple[list[Any], dict[Any, Any]]]:
     """Return the target columns, if named, and the values of each update of an upsert, or else raise."""
     clause = insert._post_values_clause  # noqa: SLF001

@@ -121,12 +121,12 @@ def test_only_an_erasing_repair_loses_a_total_without_the_option(make_site, vote
     with Session(forum.site.engine) as session, session.begin():
         session.delete(session.get(User, 1))
     with Session(forum.site.engine) as session, session.begin():
-        session.delete(session.query(Row).filter_by(who=7).one())  # The site's code counts this.
+        session.delete(session.query(Row).filter_by(who=7).one())
     cache.invalidate(1)
     cache.invalidate_all()
     with pytest.raises(Refused, match="3 in all"):
         cache.repair()
-    assert forum.stored() == [498, 8998, 42]
+    assert forum.stored() == [498, 8998, 41]
     cache.repair(erase=True)
     assert forum.stored() == [0, 0, 1]
 

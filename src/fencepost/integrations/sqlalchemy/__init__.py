@@ -1,7 +1,6 @@
 """Keep caches and likes in step with a session's commits. This package needs the ``sql`` extra.
 
-``_session`` tracks invalidations. For likes, ``_tracking`` registers a ``_tracker``, ``_deletions``
-and ``_changes`` listen to the session, and ``_statements`` finds the items of a statement.
+``_session`` tracks invalidations. ``_tracking`` has the options of ``likes.following``.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from concurrent.futures import CancelledError
 from dataclasses import dataclass
@@ -78,6 +78,21 @@ class DeletionCleanup:
         """
         if isinstance(self._io, AsyncPort):
             self._loop = asyncio.get_running_loop()
+        with self._owing(items, users, changed):
+            await self._apply(self._io, items, users, changed)
+
+    async def submit_without_store(self, items: Ids, changed: Ids | None) -> None:
+        """Drop items of an async cache from code that cannot await. None stands for every item."""
+        with self._owing(items, set(), changed or set()), self._health.temporary_port() as io:
+            deleted = _keys(self._store.item_key, items)
+            for batch in batches(deleted | _keys(self._store.item_key, changed or ())):
+                await self._invalidate(io, batch, deleted)
+            if changed is None:
+                await self._shards.invalidate_all(io)
+
+    @contextlib.contextmanager
+    def _owing(self, items: Ids, users: Ids, changed: Ids) -> Iterator[None]:
+        """Repeat the deletions in the background if the block fails."""
         entries: list[_ChangedItem | _DeletedUser] = [
             _ChangedItem(each) for each in items | changed
         ]
@@ -85,7 +100,7 @@ class DeletionCleanup:
         owe = partial(self._health.owe, self._owed, dict.fromkeys(entries))
         try:
             with deferrable(), self._health.if_interrupted(owe):
-                await self._apply(self._io, items, users, changed)
+                yield
         except FencepostError as error:
             if not (isinstance(error, TRANSIENT_ERRORS) or is_temporary(error)):
                 self._owed.log_loss(error)

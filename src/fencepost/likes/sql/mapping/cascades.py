@@ -18,6 +18,7 @@ class Cascades:
 
     Attributes:
         children: The columns that refer to each column of a chain.
+        columns: The targets, and the columns that a chain refers to.
     """
 
     def __init__(self, targets: Sequence[Column[Any]]) -> None:
@@ -32,22 +33,22 @@ class Cascades:
                     self.children.setdefault(key.column, []).append(key.parent)
                     if key.column.table not in tables:
                         tables.append(key.column.table)
-        self._columns = {*targets, *self.children}
+        self.columns = dict.fromkeys([*targets, *self.children])
 
     def follow(
-        self, connection: Connection, row: Mapping[Column[Any], Any]
+        self, connection: Connection, rows: Mapping[Column[Any], set[Any]]
     ) -> defaultdict[Column[Any], set[Any]]:
-        """Lock the rows that depend on ``row``, and return their ids by column."""
+        """Lock the rows that depend on those with the given values, and return their ids by column."""
         found: defaultdict[Column[Any], set[Any]] = defaultdict(set)
-        pending = [(column, {value}) for column, value in row.items()]
+        pending = [*rows.items()]
         while pending:
             parent, values = pending.pop()
             for child in self.children.get(parent, ()):
-                columns = [each for each in child.table.c if each in self._columns]
+                columns = [each for each in child.table.c if each in self.columns]
                 query = select(*columns).order_by(*columns).with_for_update()
-                rows = rows_in(connection, query, child, [*values], exact=False)
+                reached = rows_in(connection, query, child, [*values], exact=False)
                 for index, column in enumerate(columns):
-                    if new := {each[index] for each in rows} - found[column] - {None}:
+                    if new := {each[index] for each in reached} - found[column] - {None}:
                         found[column] |= new
                         pending.append((column, new))
         return found

@@ -1,0 +1,180 @@
+"""What one transaction has done to likes.
+
+The counts move only just before the commit, because the application may still write them itself. Its
+items are locked until then, so no flush can interfere.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from sqlalchemy import Connection, select
+
+from fencepost._transactions import Step, Transaction
+from fencepost._transactions.sqlalchemy import of_connection
+from fencepost.likes.following.followers import Follower
+from fencepost.likes.sql.mapping.lookup import rows_in
+from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.store import Id
+from fencepost.sql.connections import events
+
+Like = tuple[Any, ...]  # A ``LikeTables.identity``.
+is_own: Final = ContextVar("fencepost_following", default=False)
+"""Whether the current statements are those of this package."""
+
+
+@contextlib.contextmanager
+def own_statements() -> Iterator[None]:
+    """Keep the listener from following the statements of a block."""
+    token = is_own.set(True)
+    try:
+        yield
+    finally:
+        is_own.reset(token)
+
+
+@dataclass(eq=False)
+class Entry:
+    """The effect of one statement. In a set of items, None stands for any.
+
+    Attributes:
+        step: Its place among the savepoints.
+        items: The items that it has deleted.
+        users: The users that it has deleted.
+        changed: The other items whose like rows it may have changed.
+        counted: The items whose counts it has written.
+        stored: The counts that the items it has locked had before.
+        added: The new likes that the counts must include.
+        removed: The former likes that the counts must no longer include.
+    """
+
+    step: Step
+    items: set[Id] = field(default_factory=set)
+    users: set[Id] = field(default_factory=set)
+    changed: set[Any] = field(default_factory=set)
+    counted: set[Any] = field(default_factory=set)
+    stored: dict[Id, Any] = field(default_factory=dict)
+    added: list[Like] = field(default_factory=list)
+    removed: list[Like] = field(default_factory=list)
+
+
+class Account:
+    """The entries of one like cache."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self._deleted: defaultdict[tuple[int, Any], list[tuple[Like, Step]]] = defaultdict(list)
+        self._claimed: dict[Like, Step] = {}
+
+    def note_deleted(self, likes: Iterable[Like], step: Step) -> None:
+        """Remember deleted likes. The ORM deletes them before their item or user."""
+        for like in likes:
+            for position in (0, 1):
+                self._deleted[position, like[position]].append((like, step))
+
+    def claim(self, position: int, ids: Iterable[Id], step: Step) -> list[Like]:
+        """Return the deleted likes of items (0) or users (1). One that loses both is returned once."""
+        likes = []
+        for each in ids:
+            for like, deletion in self._deleted.get((position, each), ()):
+                earlier = self._claimed.get(like)
+                if not deletion.is_undone and (earlier is None or earlier.is_undone):
+                    self._claimed[like] = step
+                    likes.append(like)
+        return sorted(likes, key=lambda like: like[:2])
+
+    def live(self) -> list[Entry]:
+        """Return the entries that no savepoint has undone."""
+        return [entry for entry in self.entries if not entry.step.is_undone]
+
+
+class Ledger:
+    """The accounts of one connection's transaction."""
+
+    def __init__(self, transaction: Any) -> None:
+        self._transaction = transaction
+        self.accounts: defaultdict[Follower, Account] = defaultdict(Account)
+        self.savepoints = Transaction()  # A session notes only those that it has made.
+        self._may_have_committed = False
+        self._awaited: set[Transaction] = set()
+
+    def add(self, connection: Connection, follower: Follower) -> Entry:
+        """Return a new entry, which takes effect with the commit."""
+        if not self._awaited:
+            for name in ("commit", "prepare_twophase", "commit_twophase"):
+                events.listen_on(connection, name, _before_commit)
+        own = self._transaction
+        # A session that has only joined the transaction may be a test's, whose connection never commits.
+        for transaction in {own.writer(), own.owner or own} - self._awaited:
+            self._awaited.add(transaction)
+            transaction.after_end(partial(self._after_end, transaction))
+        entry = Entry(self.savepoints.step())
+        self.accounts[follower].entries.append(entry)
+        return entry
+
+    def move_counts(self, connection: Connection) -> None:
+        """Add the likes to each count that nothing else in the transaction has written."""
+        self._may_have_committed = True
+        for follower, account in self.accounts.items():
+            tables, entries = follower.tables, account.live()
+            counted = {item for entry in entries for item in entry.counted}
+            added = [like for entry in entries for like in entry.added]
+            removed = [like for entry in entries for like in entry.removed]
+            for entry in entries:
+                entry.added, entry.removed = [], []
+            if tables.counts is None or None in counted:
+                continue
+            deltas = tables.deltas(added, removed)
+            before = {item: n for entry in reversed(entries) for item, n in entry.stored.items()}
+            with own_statements():
+                now = lock_items(connection, tables, deltas.keys() - counted)
+                # A trigger, or SQL text, has written the others.
+                if moved := {item: deltas[item] for item in now if now[item] == before.get(item)}:
+                    tables.counts.add(connection, moved)
+
+    def update_caches(self, *, committed: bool) -> None:
+        """Update Redis. Unless the rows are certainly gone, their pending likes must stay."""
+        for follower, account in self.accounts.items():
+            entries = account.live()
+            items = {item for entry in entries for item in entry.items if committed}
+            users = {user for entry in entries for user in entry.users if committed}
+            for entry in entries:  # Before another call, a new row may take a deleted one's id.
+                entry.changed |= entry.items
+                entry.items, entry.users = set(), set()
+            changed = {item for entry in entries for item in entry.changed}
+            if changed or users:
+                follower.update_cache(items, users, None if None in changed else changed)
+
+    def _after_end(self, transaction: Transaction) -> None:
+        if transaction.committed or self._may_have_committed:  # Its reply may have been lost.
+            self.update_caches(committed=bool(transaction.committed))
+
+
+def ledger_of(connection: Connection) -> Ledger:
+    """Return the ledger of a connection's transaction."""
+    transaction = of_connection(connection)
+    return Ledger(Transaction()) if transaction is None else transaction.attached(Ledger)
+
+
+def lock_items(connection: Connection, tables: LikeTables, items: Iterable[Id]) -> dict[Id, Any]:
+    """Keep flushes away from the items that exist, and return their counts."""
+    counts = tables.counts
+    item, *columns = [tables.item] if counts is None else [counts.item, *counts.columns]
+    query = select(item, *columns).order_by(item).with_for_update(key_share=True)
+    return {key: numbers for key, *numbers in rows_in(connection, query, item, sorted(items))}
+
+
+def _before_commit(connection: Connection, *_: object) -> None:
+    try:
+        ledger_of(connection).move_counts(connection)
+    except BaseException:
+        # After an error in commit(), SQLAlchemy assumes that the database has rolled back.
+        with contextlib.suppress(Exception):
+            connection.connection.rollback()
+        raise

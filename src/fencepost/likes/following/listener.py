@@ -1,0 +1,76 @@
+"""Passes the application's writes to their followers. Any other statement costs one match of its text."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import partial
+from itertools import product
+from typing import Any, Final
+
+from sqlalchemy import Connection
+
+from fencepost._core import sql_limits
+from fencepost._transactions.sqlalchemy import autocommits
+from fencepost.likes.following import writes
+from fencepost.likes.following.followers import followers_of
+from fencepost.likes.following.ledger import is_own, ledger_of, own_statements
+from fencepost.likes.following.statements import writes_in
+from fencepost.sql.connections import events
+
+_may_matter: Final = re.compile(
+    r"(?:\s|/\*.*?\*/|--[^\n]*\n)*(?:INSERT|UPDATE|DELETE|WITH|SAVEPOINT|ROLLBACK)", re.I | re.S
+).match
+_is_savepoint: Final = re.compile("SAVEPOINT|ROLLBACK").match
+
+
+def _before_statement(context: Any, sql: str) -> None:
+    if _may_matter(sql):
+        _examine(context, sql)
+
+
+def _examine(context: Any, sql: str) -> None:
+    connection = context.root_connection
+    if _is_fenceposts(connection):
+        return
+    if _is_savepoint(sql):
+        ledger_of(connection).savepoints.note_statement(context.statement)
+    # A statement can run in several batches.
+    elif "post_exec" not in vars(context) and (followers := followers_of(sql, connection)):
+        with own_statements():
+            found = product(followers, writes_in(context))
+            parts = [part for pair in found for part in writes.follow(*pair)]
+            _advance(parts)
+            _advance(parts)
+        # No event follows the last batch.
+        context.post_exec = partial(_after_statement, context, context.post_exec, parts)
+
+
+def _after_statement(context: Any, finish: Callable[[], None], parts: list[writes.Stages]) -> None:
+    context.post_exec = None  # It refers to the context.
+    finish()
+    connection = context.root_connection
+    with own_statements():
+        _advance(parts)
+    if parts and autocommits(connection):
+        ledger = ledger_of(connection)
+        ledger.move_counts(connection)
+        ledger.update_caches(committed=True)
+        # SQLite commits only when the last row of RETURNING has been fetched.
+        if not (connection.dialect.name == "sqlite" and context.cursor.description):
+            ledger.accounts.clear()
+
+
+def _advance(parts: list[writes.Stages]) -> None:
+    for part in parts:
+        next(part, None)
+
+
+def _is_fenceposts(connection: Connection) -> bool:
+    """Return whether fencepost or a hook has written the statement."""
+    block = sql_limits.watched()
+    is_in_hook = "commit" in vars(connection)  # A flush of likes replaces this method for its hook.
+    return is_own.get() or is_in_hook or bool(block and block.active and not block.by_application)
+
+
+events.before_statement(_before_statement)

@@ -1,0 +1,239 @@
+"""Finds out what one statement does to the likes of one like cache.
+
+The work is done by generators that pause twice. Like caches can share a table, so all of them read
+before the first pause, and only then delete rows. The statement runs during the second pause.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+from sqlalchemy import ClauseElement, Column, Delete, Update, delete, false, or_, select
+
+from fencepost._core.iterables import batches
+from fencepost.likes.following.followers import Follower, as_ids
+from fencepost.likes.following.ledger import Entry, Like, ledger_of, lock_items
+from fencepost.likes.following.statements import UNKNOWN, Write, is_incomplete
+from fencepost.likes.sql.mapping.lookup import equals, has_value, ids_in, rows_in
+from fencepost.likes.sql.writing.rows import call_hook
+from fencepost.likes.store import Id
+from fencepost.sql.dialects import is_mysql
+
+_LISTED: Final = 400  # Ids per IN list.
+Stages = Iterator[None]
+
+
+def follow(follower: Follower, write: Write) -> list[Stages]:
+    """Return the work for a statement. Each part pauses after its reads, and before the statement."""
+    tables, work = follower.tables, []
+    if write.is_on(tables.likes):
+        work.append(_Work(follower, write).edit())
+    if isinstance(write.statement, Delete):
+        if keys := [each for each in follower.cascades.columns if write.is_on(each.table)]:
+            work.append(_Work(follower, write).deletion(keys))
+    elif tables.counts is not None and _writes_counts(follower, write):
+        items = write.named(tables.item.name) or [UNKNOWN]
+        entry = ledger_of(write.connection).add(write.connection, follower)
+        entry.counted = {None} if is_incomplete(items) else as_ids(items, tables.item_ids.kind)
+    return work
+
+
+def _writes_counts(follower: Follower, write: Write) -> bool:
+    """Return whether the application sets a count. A new item with the count 0 has none yet."""
+    tables = follower.tables
+    columns = tables.counts.columns if tables.counts else []
+    if isinstance(write.statement, Update):
+        return write.is_on(tables.items) and write.assigns(columns)
+    names = "|".join(re.escape(column.name) for column in columns)
+    assignment = rf"(?is)\b{re.escape(tables.items.name)}\b.*\b(SET|UPDATE)\b.*\b({names})\W?\s*="
+    if write.is_on(tables.items):
+        values = [value for column in columns for value in write.named(column.name)]
+        if any(value and value is not UNKNOWN for value in values):
+            return True
+    return bool(re.search(assignment, write.sql))  # An upsert, or SQL text.
+
+
+class _Work:
+    """The reads and writes around one statement."""
+
+    def __init__(self, follower: Follower, write: Write) -> None:
+        self._follower = follower
+        self._tables = follower.tables
+        self._write = write
+        self._connection = write.connection
+        self._ledger = ledger_of(write.connection)
+        self._account = self._ledger.accounts[follower]
+
+    def edit(self) -> Stages:
+        """Follow a write of like rows, by comparing them before and after it."""
+        tables, write = self._tables, self._write
+        reads_all = any(isinstance(value, ClauseElement) for value in tables.where.values())
+        is_update = isinstance(write.statement, Update)
+        if is_update and not reads_all and not write.assigns([*tables.written, *tables.where]):
+            return  # No page shows its columns.
+        entry = self._ledger.add(self._connection, self._follower)
+        moves_counts = tables.counts is not None and not tables.keep_totals
+        names = [tables.like_item.name, tables.like_user.name]
+        found = [write.named(name) for name in names]
+        # The likes may be those of an item or a user that the transaction deletes next.
+        may_be_claimed = (
+            isinstance(write.statement, Delete)
+            and bool(tables.on_flush or tables.keep_totals)
+            and (write.is_flush or not all(map(is_incomplete, found)))
+        )
+        compares = moves_counts or may_be_claimed
+        is_known = not any(map(is_incomplete, found if compares else found[:1]))
+        if compares or not is_known:
+            self._lock_database()
+        if (
+            compares and not is_known
+        ):  # A flush locks items before likes, and may add some meanwhile.
+            self._lock(entry, self._items(write.queried(names[:1], lock=False)[0]))
+        if not is_known:
+            found = write.queried(names if compares else names[:1])
+        items = self._items(found[0])
+        entry.changed = items | ({None} if is_incomplete(found[0]) else set())
+        if not compares:
+            return
+        self._lock(entry, items)
+        users = None if is_incomplete(found[1]) else found[1]
+        before = self._likes(items, users)
+        yield
+        yield
+        after = self._likes(items, users)
+        if may_be_claimed:
+            gone = (like for like in before - after if like[1] is not None)
+            self._account.note_deleted(gone, entry.step)
+        if moves_counts:
+            entry.added = [*(after - before).elements()]
+            entry.removed = [*(before - after).elements()]
+
+    def deletion(self, keys: list[Column[Any]]) -> Stages:
+        """Follow a deletion of items or users, or of rows from which the database cascades to them."""
+        tables, write, user = self._tables, self._write, self._follower.user
+        entry = self._ledger.add(self._connection, self._follower)
+        self._lock_database()
+        values = [write.named(key.name) for key in keys]
+        if any(map(is_incomplete, values)):
+            values = write.queried([key.name for key in keys])
+        if any(map(is_incomplete, values)):
+            entry.changed.add(None)
+            return
+        direct = {key: set(each) - {None} for key, each in zip(keys, values, strict=True)}
+        reached = self._follower.cascades.follow(self._connection, direct)
+        own_items = self._items(direct.get(tables.item, ()))
+        own_users = set() if user is None else direct.get(user, set())
+        items = own_items | reached[tables.item]
+        users = set() if user is None else own_users | reached[user]
+        # A flush locks items before it checks their users. The same order avoids a deadlock.
+        self._lock(entry, items | {like[0] for like in self._likes_of(users, lock=False)})
+        self._existing(user, users)
+        liked = self._likes_of(users)
+        self._lock(entry, {like[0] for like in liked})
+        entry.changed |= {like[0] for like in liked}
+        reported = self._likes(own_items, None) if tables.on_flush and write.is_flush else ()
+        yield
+        # Only a flush is certain to delete the rows that it names. Their likes must not block it.
+        if write.is_flush:
+            self._account.note_deleted(
+                (like for like in reported if like[1] is not None), entry.step
+            )
+            call_hook(self._connection, tables, [], self._remove_items(entry, own_items))
+            self._remove_users(entry, own_users, liked)
+            items, users = items - own_items, users - own_users
+        yield
+        # A row can survive, as when a trigger moves it or the database ignores the foreign key.
+        gone = items - self._existing(tables.item, items)
+        users = {*map(str, users)} - {*map(str, self._existing(user, users))}
+        self._remove_users(entry, users, liked, without=gone)
+        self._remove_items(entry, gone)  # The hook may read each item that it is given.
+
+    def _remove_items(self, entry: Entry, items: set[Id]) -> list[Like]:
+        entry.items |= items
+        self._delete_likes(self._tables.like_item, items)
+        return self._account.claim(0, items, entry.step)
+
+    def _remove_users(
+        self, entry: Entry, ids: set[Any], liked: list[Like], without: Iterable[Id] = ()
+    ) -> None:
+        tables = self._tables
+        users = as_ids(ids, tables.user_ids.kind)
+        entry.users |= users
+        rules = {(key.ondelete or "").upper() for key in tables.declared_user.foreign_keys}
+        if "SET NULL" not in rules:
+            self._delete_likes(tables.like_user, users)
+            removed = [like for like in liked if like[1] in users]
+            self._account.note_deleted(removed, entry.step)
+            if not tables.keep_totals:
+                entry.removed += removed
+        claimed = self._account.claim(1, users, entry.step)
+        if (
+            tables.keep_totals
+        ):  # Their deletion has not moved the counts, because it may have pruned.
+            entry.removed += claimed
+        gone = {*without}
+        call_hook(self._connection, tables, [], [like for like in claimed if like[0] not in gone])
+
+    def _delete_likes(self, column: Column[Any], ids: set[Id]) -> None:
+        """Delete likes, and the rows that ``on_unlike`` has marked."""
+        tables, connection = self._tables, self._connection
+        conditions = [
+            has_value(tables.dialect, each, value)
+            for each, value in tables.where.items()
+            if each not in tables.on_unlike
+        ]
+        for batch in batches(ids, 100):
+            of_batch = or_(*(equals(connection, column, each) for each in batch))
+            connection.execute(delete(tables.likes).where(of_batch, *conditions))
+
+    def _likes(self, items: set[Id], users: list[Any] | None) -> Counter[Like]:
+        """Return the likes of items, at least those by ``users``. A user's duplicates count once."""
+        tables = self._tables
+        conditions: list[Any] = [True]
+        if users is not None:
+            ids = as_ids(users, tables.user_ids.kind)
+            if min(len(ids), len(items)) <= _LISTED:
+                conditions = [tables.like_user.in_(batch) for batch in batches(ids, _LISTED)]
+                conditions += [tables.like_user.is_(None)] * (None in users)
+        # On MySQL, two inserts would deadlock over the gap that each has locked.
+        query = self._query(*tables.identity, lock=not self._write.only_inserts)
+        likes = Counter[Like]()
+        for condition in conditions:
+            rows = rows_in(self._connection, query.where(condition), tables.like_item, [*items])
+            for item, user, *kind in rows:
+                like = tables.item_ids.kind(str(item)), user, *kind
+                likes[like] = likes[like] + 1 if user is None else 1
+        return likes
+
+    def _likes_of(self, users: set[Any], *, lock: bool = True) -> list[Like]:
+        tables = self._tables
+        query = self._query(tables.like_user, tables.like_item, *tables.identity[2:], lock=lock)
+        ids = [*as_ids(users, tables.user_ids.kind)]
+        rows = rows_in(self._connection, query, tables.like_user, ids)
+        return [*{(key, user, *kind) for user, item, *kind in rows for key in self._items([item])}]
+
+    def _query(self, *columns: Any, lock: bool) -> Any:
+        """Select likes. On MySQL, only a locking read sees the rows that a write will find."""
+        query = select(*columns).where(self._tables.is_like)
+        return query.with_for_update() if lock and is_mysql(self._tables.dialect) else query
+
+    def _items(self, values: Iterable[Any]) -> set[Id]:
+        known = (value for value in values if value is not UNKNOWN)
+        return as_ids(known, self._tables.item_ids.kind)
+
+    def _existing(self, column: Column[Any] | None, ids: set[Any]) -> set[Id]:
+        """Lock rows in the order of their ids, and return the ids that exist."""
+        if column is None:
+            return set()
+        query = select(column).order_by(column).with_for_update()
+        return {*ids_in(self._connection, query, column, sorted(ids, key=str))}
+
+    def _lock(self, entry: Entry, items: set[Id]) -> None:
+        entry.stored |= lock_items(self._connection, self._tables, items - entry.stored.keys())
+
+    def _lock_database(self) -> None:
+        if self._connection.dialect.name == "sqlite":  # Only a write takes its lock.
+            self._connection.execute(delete(self._tables.likes).where(false()))

@@ -1,0 +1,160 @@
+"""A write of like rows through SQLAlchemy moves the count once, in the right database."""
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
+
+from fencepost import AsyncClient
+from fencepost.likes import AsyncSqlLikes, LikeStatus
+from fencepost.likes.following import writes
+from fencepost.likes.sql.mapping.counts import Counts
+from integrations.own_view import OPTIONS, POSTS, Site
+from support.servers.databases import async_url
+
+on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("followed_sql")]
+
+
+@pytest.fixture
+def site(database_url):
+    """Each post has the likes of users 1 and 2, and 500 imported ones."""
+    site = Site(database_url)
+    with Session(site.engine) as session, session.begin():
+        session.add_all(site.Like(post_id=post, user_id=user) for post in POSTS for user in (1, 2))
+        session.execute(sa.update(site.Post).values(count=502))
+    yield site
+    site.engine.dispose()
+
+
+def attach(client, site, **options):
+    likes = client.likes("posts", store=site.store(count=site.Post.count, **options), **OPTIONS)
+    likes.preload(POSTS)
+    return likes
+
+
+def counts(site, likes):
+    assert [each.count for each in likes.status_many(POSTS).values()] == site.counters()
+    return site.counters()
+
+
+def unlike(site, user):
+    return sa.delete(site.Like).filter_by(user_id=user)
+
+
+def test_count_that_the_transaction_writes_is_not_moved_again(site, client):
+    likes = attach(client, site)
+    total = 502
+    for lower in (
+        sa.update(site.Post).filter_by(id=1).values(count=site.Post.count - 1),
+        sa.text("UPDATE posts SET count = count - 1 WHERE id = 1"),
+    ):
+        for order in (1, -1):
+            with Session(site.engine) as session:
+                for statement in [lower, unlike(site, 1).filter_by(post_id=1)][::order]:
+                    session.execute(statement)
+                session.commit()
+                assert counts(site, likes) == [total - 1, 502]
+            site.click(1, 1)
+    with Session(site.engine) as session, session.begin():
+        session.execute(unlike(site, 1))
+        session.get(site.Post, 1).count -= 1
+    assert counts(site, likes) == [501, 501]
+
+
+@on_sqlite
+def test_control_count_that_was_written_unseen_moves_twice(site, client, monkeypatch):
+    monkeypatch.setattr(writes, "_writes_counts", lambda *_: False)
+    likes = attach(client, site)
+    with site.engine.begin() as connection:
+        connection.execute(sa.update(site.Post).values(count=site.Post.count - 1))
+        connection.execute(unlike(site, 1))
+    assert counts(site, likes) == [500, 500]
+
+
+@on_sqlite
+def test_count_that_a_trigger_keeps_is_not_moved_again(site, client):
+    with site.engine.begin() as connection:
+        connection.exec_driver_sql(
+            "CREATE TRIGGER keep AFTER DELETE ON likes "
+            "BEGIN UPDATE posts SET count = count - 1 WHERE id = OLD.post_id; END"
+        )
+    likes = attach(client, site)
+    site.click(1, 1, liked=False)
+    assert counts(site, likes) == [501, 502]
+
+
+@on_sqlite
+@pytest.mark.parametrize("given", [{}, {"count": 2}])
+def test_new_item_counts_its_new_likes_once(site, client, given):
+    attach(client, site)
+    with Session(site.engine) as session, session.begin():
+        session.add(site.Post(likes=[site.Like(user_id=1), site.Like(user_id=2)], **given))
+    assert site.counters() == [502, 502, 2]
+
+
+def test_pruning_keeps_the_totals_but_a_deleted_user_lowers_them(site, client):
+    likes = attach(client, site, keep_totals=True)
+    with Session(site.engine) as session:
+        session.execute(unlike(site, 1).filter_by(post_id=1))
+        session.delete(session.query(site.Like).filter_by(post_id=2, user_id=1).one())
+        session.commit()
+        assert counts(site, likes) == [502, 502]
+        assert not likes.status(1, 1).liked
+        session.execute(unlike(site, 2).filter_by(post_id=1))
+        session.delete(session.get(site.User, 2))
+        session.commit()
+    assert counts(site, likes) == [501, 501]
+
+
+def test_failure_to_move_a_count_rolls_the_edit_back(site, client, monkeypatch):
+    likes = attach(client, site)
+    monkeypatch.setattr(Counts, "add", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        site.click(1, 1, liked=False)
+    with site.engine.begin():
+        pass
+    assert (len(site.rows()), counts(site, likes)) == (4, [502, 502])
+
+
+def test_database_is_recognized_at_another_address(site, client):
+    likes = attach(client, site)
+    url = site.engine.url
+    if url.get_backend_name() == "sqlite":
+        url = url.set(database=f"/.{url.database}")
+    else:
+        url = url.set(host={"localhost": "127.0.0.1"}.get(url.host, "localhost"))
+    with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+        connection.execute(unlike(site, 1))
+    assert counts(site, likes) == [501, 501]
+
+
+def test_same_tables_in_another_database_are_not_followed(site, client, tmp_path):
+    likes = attach(client, site)
+    likes.like(1, 3, durability="behind")
+    other = Site(f"sqlite:///{tmp_path}/archive.db")
+    with Session(other.engine) as session, session.begin():
+        session.delete(session.get(other.Post, 1))
+    other.engine.dispose()
+    assert likes.status(1, 3) == LikeStatus(True, 503)
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_same_tables_in_another_schema_are_not_followed(site, client):
+    attach(client, site)
+    with site.engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA archive")
+    other = Site(str(site.engine.url.update_query_dict({"options": "-csearch_path=archive"})))
+    other.click(1, 3)
+    assert other.counters() == [0, 0]
+    other.engine.dispose()
+
+
+async def test_sync_script_beside_an_async_cache(site, database_url, server_url, namespace):
+    engine = create_async_engine(async_url(database_url), poolclass=sa.NullPool)
+    store = AsyncSqlLikes(engine, **site.tables | {"count": site.Post.count})
+    async with AsyncClient.from_url(server_url, namespace=namespace, timeout=30) as client:
+        likes = client.likes("posts", store=store, **OPTIONS)
+        await likes.preload(POSTS)
+        site.click(1, 1, liked=False)
+        assert await likes.status(1, 1) == LikeStatus(False, 501)
