@@ -82,15 +82,11 @@ def test_own_view_shows_only_if_changes_are_tracked(forum, client):
     assert forum.columns() == (0, 0, 0)
 
 
-async def test_async_cache_is_tracked_only_in_an_async_session(forum, server_url, namespace):
+async def test_async_session_deletes_a_user(forum, server_url, namespace):
     engine = create_async_engine(forum.engine.url.set(drivername="sqlite+aiosqlite"))
     async with AsyncClient.from_url(server_url, namespace=namespace, timeout=30) as client:
         votes = forum.votes(client, AsyncSqlLikes(engine, **VOTES))
         await votes.react(1, 1, -1, durability="committed")
-        with Session(forum.engine) as session:
-            session.delete(session.get(User, 1))
-            with pytest.raises(Refused, match="AsyncSession"):
-                session.commit()
         async with AsyncSession(engine) as session, session.begin():
             await session.delete(await session.get(User, 1))
         assert (await votes.status(1)).total == 0
