@@ -3,13 +3,14 @@
 import asyncio
 import socket
 import uuid
+from contextlib import nullcontext
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from campus.proxies import pgbouncer
-from fencepost import AsyncClient, ConfigMismatch, Denied, Refused, Unavailable
+from fencepost import AsyncClient, Client, ConfigMismatch, Denied, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from support.worlds.likes import TABLES, activities
 
@@ -70,19 +71,28 @@ def two_caches(client, engine, key, second=-1):
 @pytest.mark.parametrize(
     ("more", "second", "collides"), [([], -1, True), (["value"], -1, False), (["value"], 1, True)]
 )
-def test_colliding_caches_are_named_on_creation(client, engine, caplog, more, second, collides):
-    two_caches(client, engine, ["activity_id", "user_id", *more], second)
-    assert ("'ups' and 'downs' can write the same row" in caplog.text) == collides
+def test_second_of_two_colliding_caches_takes_no_likes(client, engine, more, second, collides):
+    ups, downs = two_caches(client, engine, ["activity_id", "user_id", *more], second)
+    SqlLikes(engine, **TABLES).create_tables()
+    ups.like(1, 7)
+    with refused_if(collides):
+        downs.like(1, 8)
+    with refused_if(collides):
+        ups.check()
+    assert ups.drain(10) == downs.drain(10) == 0
+
+
+def refused_if(collides):
+    return pytest.raises(Refused, match="write the same row") if collides else nullcontext()
 
 
 @pytest.mark.parametrize(("condition", "collides"), [("", True), ("WHERE value = 1", False)])
-def test_check_finds_a_collision_on_an_undeclared_key(client, engine, caplog, condition, collides):
+def test_check_finds_a_collision_on_an_undeclared_key(client, engine, condition, collides):
     caches = two_caches(client, engine, [])
     with engine.begin() as db:
         db.exec_driver_sql(f"CREATE UNIQUE INDEX one ON votes (activity_id, user_id) {condition}")
-    assert "the same row" not in caplog.text
-    caches[1].check()
-    assert ("the same row" in caplog.text) == collides
+    with refused_if(collides):
+        caches[1].check()
 
 
 @pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
@@ -93,12 +103,13 @@ async def test_role_that_cannot_log_in_is_no_outage(open_likes, database_url):
 
 
 @pytest.fixture
-def starts(client, server_url, namespace, caplog):
+def starts(server_url, caplog):
     """Return whether the check logs an outage, instead of raising, for a URL that cannot connect."""
 
     async def starts(url, driver):
         url = url.set(drivername=f"{url.get_backend_name()}+{driver}")
         name = uuid.uuid4().hex
+        settings = {"namespace": name, "timeout": 30}  # Concurrent checks must not collide.
         try:
             if url.get_dialect().is_async:
                 store = AsyncSqlLikes(create_async_engine(url, poolclass=sa.NullPool), **TABLES)
@@ -106,7 +117,8 @@ def starts(client, server_url, namespace, caplog):
                     await aio.likes(name, store=store).check(on_down="log")
             else:
                 store = SqlLikes(sa.create_engine(url, poolclass=sa.NullPool), **TABLES)
-                await asyncio.to_thread(client.likes(name, store=store).check, on_down="log")
+                with Client.from_url(server_url, namespace=namespace, timeout=30) as own:
+                    await asyncio.to_thread(own.likes(name, store=store).check, on_down="log")
         except Unavailable:
             return False
         assert f"{name!r}: the setup was not checked" in caplog.text

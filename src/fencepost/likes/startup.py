@@ -22,10 +22,11 @@ async def check(engine: LikeEngine, io: Port, on_down: OnDown) -> None:
         raise Refused(f'on_down must be "raise" or "log", got {brief(on_down)}')
     if on_down == "raise":
         await engine.shards.check(io)
+        await engine.shards.check_tables(io)
         await engine.sweeper.check()
     else:
         await _check_unless_down(engine)
-    collisions.warn(engine.shards)  # The check has read the unique keys from the database.
+    collisions.refuse(engine.shards)  # The check has read the unique keys from the database.
 
 
 async def _check_unless_down(engine: LikeEngine) -> None:
@@ -36,6 +37,7 @@ async def _check_unless_down(engine: LikeEngine) -> None:
         with with_fallback():
             await io.all([commands.read("ZCARD", shard.keys.due) for shard in shards])
         await shards.check(io)
+        await shards.check_tables(io)
         await engine.sweeper.check()
     except FencepostError as error:
         if not is_temporary(error) or _database_rejects_setup(error):

@@ -49,8 +49,8 @@ def drifted_count(forum):
     forum.cache.invalidate(1)
     forum.cache.preload([1])
     forum.sql("DELETE FROM reactions WHERE who = 2")
-    count = "invalidate" if forum.votes else "repair"  # Reactions are counted by their rows.
-    return {("rows", "repair"), ("count", count), ("heart", "invalidate")}
+    count = [] if forum.votes else [("count", "repair")]  # The column of upvotes still says 2.
+    return {("rows", "repair"), *count, ("heart", "invalidate")}
 
 
 def changed_rows(forum):

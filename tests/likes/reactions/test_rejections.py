@@ -149,6 +149,7 @@ def test_row_that_cannot_be_locked_fails_a_switch_and_a_plain_unlike(restricted)
     with pytest.raises(Refused, match="dead-lettered"):
         votes.react(1, 7, -1, durability="committed")
     store = site.store(votes._store.engine, kind=None, where={"kind": 1}, on_unlike={"kind": 0})
+    votes._client.close()
     likes = site.client().likes("up", store=store, **OPTIONS)
     with pytest.raises(Refused, match="row-level security"):
         likes.unlike(1, 7, durability="committed")

@@ -187,10 +187,11 @@ def test_kinds_that_the_collation_takes_for_equal(
     url = request.getfixturevalue(f"{database}_url")
     site = make_site(url, **EMOJI | soft("item who kind") | {"kind_type": sa.String(20, collation)})
     site.open(site.store(kinds=["x", "y"])).check()
-    assert "collation" not in caplog.text
-    cache = site.open(durability="committed")
-    cache.check()
-    assert "the collation of reactions.kind" in caplog.text
+    cache = site.open(store := site.store(), durability="committed")
+    for call in cache.check, lambda: cache.react(1, 7, first):
+        with pytest.raises(Refused, match=r"the collation of reactions\.kind"):
+            call()
+    store.check_tables = lambda: None  # The rest is the negative control.
     cache.react(1, 7, first)
     cache.react(1, 8, second)
     cache.unreact(1, 7, second)
@@ -212,9 +213,9 @@ def test_other_duplicate_key_is_not_blamed_on_the_collation(make_site):
     assert "collation" not in cache.dead_letters()[0].reason
 
 
-def test_check_names_a_character_set_without_emoji(make_site, mariadb_url, caplog):
-    make_site(mariadb_url, kind_type=sa.String(20, "latin1_bin")).open().check()
-    assert "the character set of reactions.kind" in caplog.text
+def test_check_names_a_character_set_without_emoji(make_site, mariadb_url):
+    with pytest.raises(Refused, match=r"the character set of reactions\.kind"):
+        make_site(mariadb_url, kind_type=sa.String(20, "latin1_bin")).open().check()
 
 
 def test_statements_do_not_grow_with_items_or_kinds(make_site, postgres_url):

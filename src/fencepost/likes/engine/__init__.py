@@ -9,6 +9,6 @@ changes, and ``lists`` lists likers. On an event loop, ``batching`` merges concu
 ``transactions`` keeps a call from waiting for its caller's own transaction.
 
 ``maintenance`` invalidates, deletes and audits, and ``deletions`` updates Redis after the application's
-commit. ``stats`` counts events, ``accesses`` reports hot items, and ``collisions`` warns about two caches
+commit. ``stats`` counts events, ``accesses`` reports hot items, and ``collisions`` refuses two caches
 that write the same rows.
 """

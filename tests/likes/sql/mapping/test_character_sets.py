@@ -10,7 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from fencepost import AsyncClient, Unavailable
+from fencepost import AsyncClient, Refused, Unavailable
 from fencepost._core.keys import escape
 from fencepost._core.sql_limits import Watched
 from fencepost.journal.protocol import ShardId
@@ -75,7 +75,10 @@ def engine(request, namespace, no_background_loads):
 
 
 def open_reactions(client, engine, name="posts", **arguments):
-    cache = client.reactions(name, store=SqlLikes(engine, **REACTIONS | arguments), **OPTIONS)
+    """Open a cache that accepts any kind, as 1.5.0 does. Its changes must still be saved."""
+    store = SqlLikes(engine, **REACTIONS | arguments)
+    store.check_tables = lambda: None
+    cache = client.reactions(name, store=store, **OPTIONS)
     cache.preload([1])
     return cache
 
@@ -99,11 +102,12 @@ def reject_zoe(connection, added, removed):
         raise ValueError("refusé \0\ud800" + "👍" * 400)
 
 
-def test_rejected_characters_harm_no_other_reaction(engine, client, caplog):
+def test_rejected_characters_harm_no_other_reaction(engine, client):
     cache = open_reactions(client, engine, on_flush=reject_zoe)
-    cache.check()
     charset = engine.url.query.get("charset", "LATIN1")
-    assert f"the connection's character set is {charset}" in caplog.text
+    with pytest.raises(Refused, match=f"the connection's character set is {charset}"):
+        SqlLikes(engine, **REACTIONS).check_tables()
+    SqlLikes(engine, **REACTIONS | {"kinds": ["heart"]}).check_tables()
     rejected = [("bob", "👍"), ("zoé", "%F0\\n"), (LONGEST_ID, "heart"), ("👍", "é")]
     for user, kind in [*rejected, ("eve", "é")]:
         cache.react(1, user, kind)
@@ -192,6 +196,8 @@ def test_check_fetches_nothing_that_the_driver_cannot_decode(engine, client, cap
     errors = []
     sa.event.listen(engine, "handle_error", errors.append)
     cache.check()
+    with pytest.raises(Refused, match="SQL_ASCII"):
+        SqlLikes(engine, **REACTIONS).check_tables()
     assert not errors
     assert "the connection's character set is SQL_ASCII" in caplog.text
     assert saved(engine) == {"ann": "heart"}

@@ -78,7 +78,8 @@ class AtomicBlock:
         self, kinds: ModelKinds, pending: Mapping[Id, Mapping[Id, StateChange]], user: Id | None
     ) -> dict[Id, LikeStatus]:
         schema = self._schema
-        kept = kinds.counts if schema.keeps_totals else {}
+        uses = Counter(kinds.counts.values())
+        kept = {kind: field for kind, field in kinds.counts.items() if uses[field] == 1}
         keys = [*map(require_kinds(self._store).checked_key, kept)]
         # A flush between the two statements changes a total, but not its part that has no rows.
         columns = schema.item_id.attname, *map(schema.without_rows, kept.values())

@@ -2,5 +2,5 @@
 
 ``audit`` compares count columns with rows, and repairs them. ``access`` examines privileges, indexes and
 settings, for ``check()`` and for the first opening of a shard. ``drift`` compares the counts of a few
-items, and ``collations`` finds kinds that a column takes for equal.
+items, ``collations`` finds kinds that a column takes for equal, and ``row_security`` finds hidden rows.
 """

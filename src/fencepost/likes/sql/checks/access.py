@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Table, inspect, select, text, true
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
-from fencepost.likes.sql.checks import collations
+from fencepost.likes.sql.checks import collations, row_security
 from fencepost.likes.sql.checks.drift import Drift, find_drift
 from fencepost.likes.sql.mapping.charsets import unsendable
 from fencepost.likes.sql.mapping.ids import holds_uuids
@@ -76,6 +76,15 @@ def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list
     return [f"{problem.text} {problem.fix}" for problem in problems]
 
 
+def require_right_answers(connection: Connection, tables: LikeTables) -> None:
+    """Raise ``Refused`` if the store would miss rows, or accept kinds that it cannot save."""
+    faults = [*row_security.examine(connection, tables)]
+    if tables.kinds is not None:
+        faults += _run(connection, tables, _KINDS)
+    if faults:
+        raise Refused(faults[0])
+
+
 def require_unlocked(connection: Connection, tables: LikeTables) -> None:
     """Fail after a second if a migration holds one of the tables. This needs a write transaction."""
     dialects.limit_lock_waits(connection, 1.0, mysql_tables=True)
@@ -88,7 +97,7 @@ def setup_warnings(connection: Connection, tables: LikeTables) -> list[str]:
     connection.execute(select(*tables.identity).limit(0))  # A missing table has no faults.
     tables.keys.read(connection, warn=False)
     missing_key = [] if tables.keys.known else [tables.keys.missing_key_warning("WHERE")]
-    return missing_key + _run(connection, tables, (*_SETUP, _examine_user_collation))
+    return missing_key + _run(connection, tables, (*_SETUP, *_KINDS, _examine_user_collation))
 
 
 def drift_warnings(connection: Connection, tables: LikeTables) -> list[str]:
@@ -153,13 +162,27 @@ def _examine_join(connection: Connection, tables: LikeTables) -> Iterator[str]:
         raise
 
 
-def _examine_charset(connection: Connection, tables: LikeTables) -> Iterator[str]:
-    """Warn if the connection cannot carry every kind or user id that the store accepts."""
-    samples: list[str] = []
-    if tables.kinds is not None and tables.kinds.stored_type is str:
-        samples += map(str, _sample_kinds(tables.kinds))
+def _examine_user_charset(connection: Connection, tables: LikeTables) -> Iterator[str]:
+    """Warn if the connection cannot carry every user id. Most sites have only simple ones."""
     if tables.user_ids.kind is str and not holds_uuids(tables.like_user):
-        samples += _CONFUSABLE
+        yield from _examine_charset(connection, tables, _CONFUSABLE)
+
+
+def _examine_kind_charset(connection: Connection, tables: LikeTables) -> Iterator[str]:
+    if (kinds := tables.kinds) is not None and kinds.stored_type is str:
+        for fault in _examine_charset(connection, tables, [*map(str, _sample_kinds(kinds))]):
+            yield fault + _listing_advice(kinds)
+
+
+def _listing_advice(kinds: KindColumn) -> str:
+    if kinds.listed:
+        return ""
+    return ". If your kinds are a few plain words, you can instead list them in kinds= (KINDS in Django)"
+
+
+def _examine_charset(
+    connection: Connection, tables: LikeTables, samples: Sequence[str]
+) -> Iterator[str]:
     if not (lost := unsendable(connection, samples)):
         return
     if dialects.is_mysql(connection.dialect):
@@ -184,7 +207,7 @@ def _sample_kinds(kinds: KindColumn) -> Sequence[Any]:
 
 
 def _examine_collation(connection: Connection, tables: LikeTables) -> Iterator[str]:
-    """Warn if the kind column cannot store some kinds, or if a unique key takes two for equal."""
+    """Find kinds that the column cannot store, or that a unique key takes for equal."""
     kinds = tables.kinds
     if kinds is None or not kinds.is_text:
         return
@@ -199,13 +222,17 @@ def _examine_collation(connection: Connection, tables: LikeTables) -> Iterator[s
             yield (
                 f"the character set of {column} cannot store every kind, so such reactions would be "
                 f"dead-lettered; change its collation to {exact_collation(connection.dialect)}"
+                + _listing_advice(kinds)
             )
         raise
-    if lost and any(column.name in names for names, _ in tables.keys.known):
+    if not lost or not (kinds.multiple or tables.on_unlike):  # A switch replaces the only row.
+        return
+    tables.keys.read(connection, warn=False)
+    if any(column.name in names for names, _ in tables.keys.known):
         yield (
             f"the collation of {column} takes {lost[0]!r} for another kind, so the unique key cannot "
             "hold both for one item and user. The second would be dead-lettered; "
-            f"{collations.remedy(connection, column)}"
+            f"{collations.remedy(connection, column)}{_listing_advice(kinds)}"
         )
 
 
@@ -245,7 +272,8 @@ def _has_item_index(connection: Connection, tables: LikeTables) -> bool:
     return any(finds_item(index["column_names"]) for index in indexes)
 
 
-_SETUP: Final = (_examine_join, _examine_indexes, _examine_charset, _examine_collation)
+_SETUP: Final = (_examine_join, _examine_indexes, _examine_user_charset)
+_KINDS: Final = (_examine_kind_charset, _examine_collation)
 
 
 def check_kinds(connection: Connection, tables: LikeTables, ids: Ids) -> None:

@@ -108,7 +108,7 @@ class Clock:
             return offset
         try:
             with contextlib.suppress(*CONVERSION_ERRORS):
-                ahead = connection.scalar(select(clock)) - now.replace(tzinfo=None)
+                ahead = connection.execute(select(clock)).scalar_one() - now.replace(tzinfo=None)
                 if abs(ahead) < timedelta(hours=15):  # Any other default is no clock.
                     offset = round(ahead / _ZONE_STEP) * _ZONE_STEP
         except DBAPIError as error:

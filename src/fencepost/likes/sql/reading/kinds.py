@@ -1,4 +1,4 @@
-"""The reads that return kinds. They count rows, and use the item's columns only for ``keep_totals``."""
+"""The reads that return kinds. Each shows the larger of its rows and its own count column."""
 
 from __future__ import annotations
 
@@ -52,7 +52,8 @@ class KindReads(Reads):
 
     def tallies(self, connection: Connection, items: Sequence[Id]) -> dict[Id, Tally]:
         """Return the counts of each item that exists."""
-        return count_kinds(connection, self._tables, self._kinds, self.existing(connection, items))
+        rows = count_kinds(connection, self._tables, self._kinds, self.existing(connection, items))
+        return with_columns(connection, self._tables, rows)
 
     def snapshot_many(
         self, connection: Connection, requests: Sequence[SnapshotRequest]
@@ -169,7 +170,7 @@ class KindStatusReads:
             numbers, stored = found
             return _at_least_columns(self._tables, tally(numbers), stored)
 
-        count = kept_tally if self._tables.keep_totals else tally
+        count = kept_tally if self._tables.kept_counts else tally
         return Statuses(
             [epoch or 0 for epoch in epochs],
             [None if numbers is None else count(numbers) for numbers in counts],
@@ -180,7 +181,7 @@ class KindStatusReads:
 def count_kinds(
     connection: Connection, tables: LikeTables, kinds: KindColumn, items: Sequence[Id]
 ) -> dict[Id, Tally]:
-    """Return the number of each item's reactions of each kind, as a status shows it."""
+    """Return the number of each item's rows of each kind."""
     query = (
         select(tables.like_item, kinds.column, tables.number_of_likes)
         .where(tables.is_like)
@@ -188,12 +189,18 @@ def count_kinds(
     )
     rows = rows_in(connection, query, tables.like_item, items)
     found = grouped((str(item), (kinds.key(kind), number)) for item, kind, number in rows)
-    tallies = {item: Tally(dict(found.get(str(item), ()))) for item in items}
-    if tables.keep_totals:
-        columns = select(tables.item, *tables.kept_counts.values())
-        for item, *stored in rows_in(connection, columns, tables.item, items):
-            tallies[item] = _at_least_columns(tables, tallies[item], stored)
-    return tallies
+    return {item: Tally(dict(found.get(str(item), ()))) for item in items}
+
+
+def with_columns(
+    connection: Connection, tables: LikeTables, rows: dict[Id, Tally]
+) -> dict[Id, Tally]:
+    """Return the counts that a status shows for items with these rows."""
+    if not tables.kept_counts:
+        return rows
+    query = select(tables.item, *tables.kept_counts.values())
+    found = rows_in(connection, query, tables.item, [*rows])
+    return rows | {item: _at_least_columns(tables, rows[item], stored) for item, *stored in found}
 
 
 def _at_least_columns(tables: LikeTables, rows: Tally, stored: Sequence[Any]) -> Tally:
@@ -214,7 +221,7 @@ def _status_query(tables: LikeTables, kinds: KindColumn) -> Any:
         .correlate(tables.items)
     )
     counts = func.to_json(func.array(numbers.scalar_subquery()))
-    if tables.keep_totals:  # A function takes at most 100 arguments, but an array has no limit.
+    if tables.kept_counts:  # A function takes at most 100 arguments, but an array has no limit.
         counts = func.json_build_array(counts, array([*tables.kept_counts.values()]))
     tally = select(counts).where(tables.item == wanted.c.id).correlate(wanted)
     rows = for_pairs(tables, select(kinds.column).where(tables.is_like))

@@ -51,7 +51,7 @@ _CAN_READ_CATALOGUE: Final = text("""
     FROM unnest(ARRAY['class', 'trigger', 'constraint', 'attrdef', 'depend', 'proc', 'inherits']) name
 """)
 _TABLE: Final = cast(func.to_regclass(bindparam("of_table", type_=Text())), OID())
-_PARTITIONS: Final = (
+_PARTITIONS: Final[Any] = (
     select(column("inhrelid"))
     .select_from(table("pg_inherits"))
     .where(column("inhparent") == _TABLE)
