@@ -4,7 +4,6 @@ import asyncio
 import math
 import subprocess
 import sys
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,13 +11,12 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from fencepost import AsyncClient
+from fencepost import AsyncClient, Client, Overloaded, Refused
 from fencepost.cache import pacing
-from fencepost.cache.views import sessions
+from fencepost.sql.gate import SqlGate
 from support.backlog import FILLER, LIMIT, pressed, values_in
 from support.until import TIMEOUT, until_sync
 
-LAST_RESORT = "no flusher makes room"
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 
 
@@ -77,7 +75,7 @@ def test_save_does_not_commit_the_work_of_its_writer(session, cache, flush):
 
 @on_sqlite
 def test_control_that_ignores_the_session(session, cache, monkeypatch):
-    monkeypatch.setattr(sessions, "caller_has_work", lambda: False)
+    monkeypatch.setattr(pacing, "busy_transactions", lambda _: [])
     assert write_and_roll_back(session, cache, flush=True) == ["half-done", "value"]
 
 
@@ -152,14 +150,14 @@ def test_writer_observes_sqlalchemy_although_its_cache_is_older(server_url, name
     code = """
 import sys
 from fencepost import Client
-from fencepost.cache.views import sessions
+from fencepost.cache import pacing
 cache = Client.from_url(sys.argv[1], namespace=sys.argv[2]).cache("a", shards=1)
 import sqlalchemy
 cache.behind(len, gate=None)
 with sqlalchemy.create_engine("sqlite://").begin() as connection:
     connection.exec_driver_sql("CREATE TABLE orders (id)")
     connection.exec_driver_sql("INSERT INTO orders VALUES (1)")
-    assert sessions.caller_has_work()
+    assert pacing.busy_transactions(cache._io)
 """
     subprocess.run([sys.executable, "-c", code, server_url, namespace], check=True, timeout=120)
 
@@ -177,24 +175,63 @@ def test_writer_saves_at_once_if_only_another_thread_has_written(session, cache)
 
 
 @on_sqlite
-def test_import_finishes_although_it_blocks_its_flusher(session, cache, monkeypatch, caplog):
+@pytest.mark.usefixtures("auto_flush")
+@pytest.mark.parametrize("gated", [False, True])
+def test_import_that_locks_out_its_flusher_loses_nothing(database_url, cache, monkeypatch, gated):
     monkeypatch.setattr(pacing, "FLUSHER_WAIT", 0.05)
-    importer, blocked, unblocked = threading.current_thread(), threading.Event(), threading.Event()
+    monkeypatch.setattr(pacing, "FULL_WAIT", 0.05)
+    engine = sa.create_engine(database_url, connect_args={"timeout": 0.01})
+    Base.metadata.create_all(engine)
+    session = orm.scoped_session(orm.sessionmaker(engine))
+    gate = SqlGate(engine) if gated else None
+    if gate:
+        gate.create_tables()
 
     def save_many(batch):
-        if threading.current_thread() is not importer:
-            blocked.set()
-            unblocked.wait(TIMEOUT)
+        with session() as own, own.begin():
+            entries = gate.admit(own.connection(), batch) if gate else batch
+            own.add_all(Row(text=entry.value) for entry in entries)
 
-    writer = pressed(cache, save_many, 36)
-    with writer.flusher():
-        until_sync(blocked.is_set)
-        session.add(Row(text="import"))
-        for key in range(2 * LIMIT):
-            writer.set(key, "value")
-        assert writer.backlog().values <= 36
-        unblocked.set()
-    assert caplog.text.count(LAST_RESORT) == 1
+    writer = cache.behind(save_many, gate=gate, max_dirty=8, flush_delay=0, tries=1)
+    writer.set("first", "first")
+    assert writer.drain() == 0
+    session.execute(sa.insert(Row).values(text="import"))
+    accepted = ["first"]
+    with pytest.raises(Overloaded):  # noqa: PT012
+        for key in range(10_000):
+            writer.set(key, str(key))
+            accepted.append(str(key))
+    until_sync(lambda: writer.stats()["failures"])
+    session.rollback()
+    assert (writer.drain(TIMEOUT), writer.dead_letters()) == (0, [])
+    assert set(texts(session)) == set(accepted)
+    session.remove()
+    engine.dispose()
+
+
+@on_sqlite
+@pytest.mark.parametrize("flush", [False, True])
+def test_drain_is_refused_until_the_session_has_ended_its_writes(session, cache, flush):
+    writer = cache.behind(saver(session), gate=None)
+    writer.set("key", "value")
+    session.add(Row(text="half-done"))
+    if flush:
+        session.flush()
+    with pytest.raises(Refused, match="commit or roll back"):
+        writer.drain()
+    session.rollback()
+    assert (texts(session), writer.drain(), texts(session)) == ([], 0, ["value"])
+
+
+@on_sqlite
+@pytest.mark.usefixtures("auto_flush")
+def test_close_in_a_transaction_leaves_the_values(session, cache, server_url, namespace):
+    saved = []
+    with Client.from_url(server_url, namespace=namespace) as own:
+        writer = own.cache("drafts", shards=1).behind(saved.extend, gate=None, flush_delay=20)
+        writer.set("key", "value")
+        session.add(Row(text="half-done"))
+    assert (saved, cache.behind(len, gate=None).backlog().values) == ([], 1)
 
 
 @on_sqlite

@@ -58,7 +58,7 @@ engine.dispose()
 def test_rolled_back_write_is_not_cached(server_url, namespace, database_url, kind):
     command = [sys.executable, "-c", PROGRAM, server_url, namespace, database_url, kind]
     cached = json.loads(preloaded.Preloaded("sqlalchemy.orm").check_output(command))
-    wrong = {"read earlier": 0, "written": 0} if kind == "control" else {}
+    wrong = {"read earlier": 0} if kind == "control" else {}
     assert cached == {"no query": 1, "next transaction": 10, **wrong}
 
 

@@ -84,6 +84,11 @@ class Transaction:
         """Whether it has changes that only its commit would store."""
         return self.has_written_since(0)
 
+    @property
+    def holds_work(self) -> bool:
+        """Whether other code could do harm by using it or by ending it."""
+        return True
+
     def has_written_since(self, moment: int) -> bool:
         """Return whether it has sent such a change after a ``tick()``."""
         return self.last_write > moment

@@ -19,7 +19,7 @@ from fencepost._core.django import loaded, undocumented
 from fencepost._core.django.connections import django_connections
 from fencepost._core.port import Port
 from fencepost._transactions.base import Transaction, Work, tick
-from fencepost._transactions.statements import writes
+from fencepost._transactions.statements import effect_of
 
 _HOOK: Final = "_fencepost_end_hook"
 _begun: Final[ContextVar[tuple[OfConnection, ...]]] = ContextVar("fencepost_atomic", default=())
@@ -55,7 +55,7 @@ class OfConnection(Transaction):
     def __call__(self, execute: Callable[..., Any], sql: Any, *details: Any) -> Any:
         if self.committed is None:
             self.last_statement = tick()
-            if writes(text := str(sql)):
+            if effect_of(text := str(sql)) == "write":
                 self.note_write()
             else:
                 self.note_statement(text)
@@ -227,12 +227,3 @@ def outside_transactions(work: Work) -> None:
             transaction.after_end(partial(outside_transactions, work))
             return
     work()
-
-
-@contextlib.contextmanager
-def savepoints() -> Iterator[None]:
-    """Keep a failed statement in the block from breaking this thread's ``atomic()`` blocks."""
-    with contextlib.ExitStack() as stack:
-        for connection in filter(undocumented.in_atomic_block, django_connections()):
-            stack.enter_context(loaded("django.db.transaction").atomic(connection.alias))
-        yield

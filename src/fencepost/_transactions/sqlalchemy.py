@@ -29,7 +29,7 @@ from sqlalchemy.util import await_only as await_only
 from fencepost._core import undocumented
 from fencepost._core.aio import clock, running_loop
 from fencepost._transactions.base import Transaction, Work, tick, watching
-from fencepost._transactions.statements import changes_rows, writes
+from fencepost._transactions.statements import changes_rows, effect_of
 from fencepost.sql.connections import events
 
 NOT_YET: Final = math.inf
@@ -137,7 +137,7 @@ class OfConnection(_Record):
 
     began = NOT_YET
     first_write = ""
-    changed = is_unseen = False
+    changed = is_unseen = has_locks = False
     owner: OfSession | None = None
     guest: OfSession | None = None
 
@@ -161,9 +161,16 @@ class OfConnection(_Record):
             return self.guest
         return self
 
+    @property
+    def holds_work(self) -> bool:
+        return bool(self.last_write or self.has_locks) and self._can_roll_back()
+
     def has_written_since(self, moment: int) -> bool:
+        return self.last_write > moment and self._can_roll_back()
+
+    def _can_roll_back(self) -> bool:
         connection = self.user() if self.committed is None else None
-        return self.last_write > moment and connection is not None and not autocommits(connection)
+        return connection is not None and not autocommits(connection)
 
 
 class OfSession(_Record):
@@ -178,6 +185,11 @@ class OfSession(_Record):
         session = self.user()
         has_unflushed = session is not None and undocumented.has_unflushed(session)
         return has_unflushed or self.has_written_since(0)
+
+    @property
+    def holds_work(self) -> bool:
+        locking = (each for each in self.connections if each.has_locks and each.owner is self)
+        return self.has_written or any(each.holds_work for each in locking)
 
     def has_written_since(self, moment: int) -> bool:
         return self.last_write > moment and any(
@@ -301,16 +313,18 @@ def _on_statement(context: Any, sent: str) -> None:
         writer.adopt()
     if writer.before_statement:
         writer.before_statement(writer.user())
-    if writes(statement):
+    if not (effect := effect_of(statement)):
+        if writer is record:
+            record.note_statement(statement)
+    elif effect == "lock":
+        record.has_locks = True
+    else:
         writer.note_write()
         record.last_write = writer.last_write
-        if not record.changed or not record.first_write:
-            record.first_write = record.first_write or statement
-            record.changed = record.changed or changes_rows(statement)
+        record.first_write = record.first_write or statement
+        record.changed = record.changed or changes_rows(statement)
         if writer is record and not (record.guest and record.guest.is_open):
             record.guest = None  # The application uses the connection itself.
-    elif writer is record:
-        record.note_statement(statement)
 
 
 def _on_connection_end(connection: Connection, committed: bool) -> None:

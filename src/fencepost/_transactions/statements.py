@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import Final
+from typing import Final, Literal
 
+Effect = Literal["write", "lock"] | None
 _FLAGS: Final = re.ASCII | re.DOTALL | re.IGNORECASE | re.VERBOSE
 _QUOTED: Final = re.compile(r"""'[^']*' | "[^"]*" | `[^`]*` | --[^\n]* | /\*.*?\*/""", _FLAGS)
 # Databases disagree on where strings and comments end in a text that contains one of these.
@@ -72,9 +73,13 @@ def may_write(sql: str) -> bool:
     return not all(map(_READ.match, _QUOTED.sub(" ", sql).split(";")))
 
 
-_remembered: Final = functools.lru_cache(maxsize=256)(may_write)
+def _effect(sql: str) -> Effect:
+    return "write" if may_write(sql) else "lock" if may_lock(sql) else None
 
 
-def writes(sql: str) -> bool:
-    """Return the answer of ``may_write``, which is remembered for statements that may recur."""
-    return may_write(sql) if len(sql) > _MAX_REMEMBERED else _remembered(sql)
+_remembered: Final = functools.lru_cache(maxsize=256)(_effect)
+
+
+def effect_of(sql: str) -> Effect:
+    """Return what a statement may leave in its transaction. Recurring ones are parsed once."""
+    return _effect(sql) if len(sql) > _MAX_REMEMBERED else _remembered(sql)

@@ -1,23 +1,20 @@
 """Write-behind under backpressure, in a Django transaction."""
 
 import contextvars
-import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection, transaction
 
-from fencepost import OutcomeUnknown
+from fencepost import Overloaded, Refused
 from fencepost._transactions import django as atomic
 from fencepost.cache import pacing
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.likes import get_likes
 from integrations.django_project.forum.models import Photo
-from integrations.django_project.like_site import SERVERS, on_every_database, on_servers, on_sqlite
+from integrations.django_project.like_site import on_every_database, on_servers, on_sqlite
 from integrations.django_project.transaction_site import (
     as_a_test_case,
-    elsewhere,
     failing_request,
     on_postgres,
     second_database,
@@ -29,7 +26,6 @@ from support.backlog import pressed, values_in
 from support.until import until_sync
 
 pytestmark = pytest.mark.usefixtures("database")
-LAST_RESORT = "no flusher makes room"
 
 
 def save_many(batch):
@@ -43,14 +39,13 @@ def new_writer(pending=30, save_many=save_many, **options):
 
 @on_every_database
 @pytest.mark.parametrize("pending", [30, 38])
-def test_request_saves_after_its_rollback(pending, caplog):
+def test_request_saves_after_its_rollback(pending):
     writer = new_writer(pending)
     with failing_request():
         write("half-done")
         writer.set("key", "value")
         assert titles() == ["half-done"]
     assert (titles(), writer.backlog().values) == (["value"], pending)
-    assert LAST_RESORT not in caplog.text
 
 
 @on_sqlite
@@ -74,45 +69,20 @@ def test_later_save_has_the_context_of_its_write_and_may_be_durable():
     assert titles() == ["acme"]
 
 
-@pytest.mark.parametrize(
-    "database_url", [pytest.param("sqlite", marks=pytest.mark.essential), *SERVERS], indirect=True
-)
-@pytest.mark.parametrize("accepted", [0, 2], ids=["request", "import"])
-def test_rejected_value_does_not_break_the_transaction(accepted, caplog):
-    writer = new_writer(36)
-    with transaction.atomic():
-        write("order")
-        for _ in range(accepted):
-            writer.set("filler0", "filler")
-        writer.set("key", None)
-    assert titles() == ["order"]
-    assert (LAST_RESORT in caplog.text) == bool(accepted)
-
-
-@on_sqlite
-def test_control_last_resort_without_a_savepoint(monkeypatch):
-    monkeypatch.setattr(atomic, "savepoints", lambda: lambda save: save)
-    writer = new_writer(36)
-    with transaction.atomic():
-        write("order")
-        for value in "filler", "filler", None:
-            writer.set("filler0", value)
-    assert titles() == []
-
-
 @on_every_database
-def test_import_without_a_flusher_saves_its_own_keys_only_when_there_is_no_room(caplog):
-    batches = []
-    writer = new_writer(save_many=lambda batch: batches.append([entry.key for entry in batch]))
-    with transaction.atomic():
-        for key in range(50):
-            writer.set(key, "value")
-        assert batches == [[str(key)] for key in range(5, 50)]
-    assert caplog.text.count(LAST_RESORT) == 1
+def test_import_without_a_flusher_is_rejected_and_loses_nothing():
+    writer, accepted = new_writer(), []
+    with failing_request():
+        with pytest.raises(Overloaded):  # noqa: PT012
+            for key in range(10_000):
+                writer.set(key, str(key))
+                accepted.append(str(key))
+        assert titles() == []
+    assert (writer.drain(), sorted(titles())) == (0, sorted(accepted))
 
 
 @on_servers
-def test_import_waits_for_a_flusher_and_loses_nothing_in_a_rollback(monkeypatch, caplog):
+def test_import_waits_for_a_flusher_and_loses_nothing_in_a_rollback(monkeypatch):
     monkeypatch.setattr(pacing, "FLUSHER_WAIT", 60)
     writer = new_writer(36, batch_items=1)
     with writer.flusher(drain=60):
@@ -121,7 +91,6 @@ def test_import_waits_for_a_flusher_and_loses_nothing_in_a_rollback(monkeypatch,
             for key in range(60):
                 writer.set(key, str(key))
     assert set(titles()) == set(map(str, range(60)))
-    assert LAST_RESORT not in caplog.text
 
 
 @on_sqlite
@@ -165,23 +134,23 @@ def test_hook_saves_after_the_transaction_of_its_flush(configure):
 
 
 @on_sqlite
-def test_transaction_of_a_test_case_does_not_count(caplog):
+def test_transaction_of_a_test_case_does_not_count():
     writer = new_writer()
     with as_a_test_case(), transaction.atomic():
         writer.set("key", "value")
         assert (titles(), writer.drain()) == (["value"], 0)
-    assert "inside atomic()" not in caplog.text
 
 
 @on_sqlite
-def test_drain_in_a_transaction_warns_once_and_still_saves(caplog):
-    writer = get_client().cache("drafts", shards=1).behind(save_many, gate=None)
-    writer.drain()
-    assert "inside atomic()" not in caplog.text
-    with transaction.atomic():
-        writer.set("key", "value")
-        assert (writer.drain(), writer.drain(), titles()) == (0, 0, ["value"])
-    assert caplog.text.count("inside atomic()") == 1
+def test_drain_is_refused_in_a_transaction_and_a_flusher_leaves_its_values(caplog):
+    writer = get_client().cache("drafts", shards=1).behind(save_many, gate=None, flush_delay=20)
+    with failing_request():
+        with writer.flusher():
+            writer.set("key", "value")
+        with pytest.raises(Refused, match="inside a transaction"):
+            writer.drain()
+    assert "1 items are still in the journal" in caplog.text
+    assert (writer.drain(), titles()) == (0, ["value"])
 
 
 @on_sqlite
@@ -198,44 +167,3 @@ def test_request_near_the_limit_waits_for_a_flusher_but_saves_only_afterwards(mo
     with failing_request():
         writer.set("key", "value")
     assert (waits, titles()) == ([[]], ["value"])
-
-
-@on_postgres
-def test_concurrent_imports_take_turns_and_save_on_their_own_threads(monkeypatch):
-    running, saves = threading.Lock(), []
-
-    def save_many(batch):
-        is_alone = running.acquire(blocking=False)
-        write("")
-        saves.extend((entry.value == threading.get_ident(), is_alone) for entry in batch)
-        if is_alone:
-            running.release()
-
-    def run_import(name):
-        with transaction.atomic():
-            for key in range(20):
-                writer.set(f"{name}{key}", threading.get_ident())
-
-    monkeypatch.setattr(pacing.Pacer, "_postpone", lambda *_: False)
-    writer = new_writer(36, save_many)
-    with ThreadPoolExecutor(3) as threads:
-        list(threads.map(lambda name: elsewhere(lambda: run_import(name)), "abc"))
-    assert set(saves) == {(True, True)}
-
-
-@on_sqlite
-def test_lost_acknowledgement_does_not_undo_the_last_resort(monkeypatch):
-    monkeypatch.setattr(pacing.Pacer, "_postpone", lambda *_: False)
-    writer, port = new_writer(36), get_client().port
-    send = port._all
-
-    def lose_reply(calls, *options):
-        replies = send(calls, *options)
-        if calls and calls[0].verb == "ack":
-            raise OutcomeUnknown("the reply was lost")
-        return replies
-
-    monkeypatch.setattr(port, "_all", lose_reply)
-    with transaction.atomic():
-        writer.set("key", "value")
-    assert (titles(), writer.backlog().values, writer.stats()["saved"]) == (["value"], 36, 0)
