@@ -56,7 +56,7 @@ async def test_miss_and_hit_return_equal_values(make: Make, kind: str, type: Any
     many = Loader(kind, {"many": loaded})
     seen += [(await api.get_many(["many"], many.load))["many"] for _ in range(2)]
     seen += [(await api.set("set", loaded)).value, (await api.peek("set")).value]
-    assert seen == [{"id": 1, "price": "2.50"} if type is None else tea] * 6
+    assert seen == [tea] * 6
 
 
 @both_apis
@@ -328,15 +328,3 @@ async def test_default_in_place_of_a_loader_gets_advice_only_on_a_miss(make):
         await api.get_many(["absent"], 0)
     await api.set("k", "v")
     assert await api.get("k", None) == "v"
-
-
-@both_apis
-async def test_advice_for_a_decimal_that_became_text_works(make, caplog):
-    def load() -> decimal.Decimal:
-        return decimal.Decimal("1.50")
-
-    assert await make().get("k", load) == "1.50"
-    assert "type=object" in caplog.text
-    assert "annotation" not in caplog.text
-    assert await make("typed", type=object).get("k", load) == load()
-    assert await make("typed", type=object).get("k", None) == load()

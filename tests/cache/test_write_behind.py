@@ -550,14 +550,11 @@ class Draft:
 
 
 @pytest.mark.parametrize(
-    ("value", "read", "saved"),
-    [
-        (Draft((1, 2)), Draft((1, 2)), {"body": [1, 2]}),
-        ({"body": "b", "author": 7}, Draft("b"), {"body": "b", "author": 7}),
-    ],
+    ("type", "value"), [(Draft, Draft((1, 2))), (None, {"body": (1, 2), "author": 7})]
 )
-def test_write_to_a_function_key_is_saved_whole_as_plain_data(client, value, read, saved):
-    cache, source = client.cache("drafts", shards=1, on_down="raise"), Source("sync")
+def test_write_to_a_function_key_is_saved_whole(client, type, value):
+    read = Draft((1, 2))
+    cache, source = client.cache("drafts", type=type, shards=1, on_down="raise"), Source("sync")
 
     @cache.cached(key="draft:{number}")
     def draft(number: int) -> Draft:
@@ -567,7 +564,7 @@ def test_write_to_a_function_key_is_saved_whole_as_plain_data(client, value, rea
     writer.set(draft.key(1), value)
     assert draft(1) == read
     assert writer.drain(30) == 0
-    assert (source.rows, draft(1)) == ({"draft:1": saved}, read)
+    assert (source.rows, draft(1)) == ({"draft:1": value}, read)
 
 
 @both_apis

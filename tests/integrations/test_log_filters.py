@@ -1,7 +1,6 @@
 """A log filter reads the cached user whose load has caused the warning."""
 
 import contextvars
-from dataclasses import dataclass
 from unittest import mock
 
 import pytest
@@ -10,7 +9,6 @@ from sqlalchemy import orm
 
 from fencepost import AsyncClient, Unavailable
 from fencepost._core.load_warnings import LoadWarnings, warn_after_load
-from fencepost._core.serialization import exact, orm_rows
 from fencepost.cache.engine import reads
 from support.until import until_sync
 
@@ -45,11 +43,6 @@ def expected(request, monkeypatch):
     return [request.param]
 
 
-@dataclass
-class Profile:
-    id: int
-
-
 def detached_user(lazy):
     class Blog(orm.DeclarativeBase):
         id = sa.Column(sa.Integer, primary_key=True)
@@ -67,7 +60,7 @@ def detached_user(lazy):
     return user
 
 
-@pytest.mark.parametrize("case", ["miss", "hit", "nested", "control"])
+@pytest.mark.parametrize("case", ["miss", "nested", "control"])
 def test_warning_of_a_dynamic_relationship(cache, log_filter, monkeypatch, case):
     user = detached_user("dynamic")
 
@@ -78,10 +71,7 @@ def test_warning_of_a_dynamic_relationship(cache, log_filter, monkeypatch, case)
     def read():
         return cache.get("id", lambda: get_user().id) if case == "nested" else get_user().id
 
-    if case == "hit":
-        read()
-        orm_rows._checked_mappers.clear()
-    elif case == "control":
+    if case == "control":
         monkeypatch.setattr(LoadWarnings, "__enter__", lambda self: None)
     seen = log_filter(read)
     assert read() == 1
@@ -99,26 +89,6 @@ def test_warning_of_an_attached_row(cache, log_filter, caplog):
     assert cache.get("user", load) == 1
     assert seen == [1]
     assert "add(row)" in caplog.text
-
-
-def test_warning_of_an_undeclared_class(cache, log_filter, expected, caplog, monkeypatch):
-    monkeypatch.setattr(exact, "_learned", {})
-
-    @cache.cached("user", complete_key=True)
-    def get_user() -> "NotImported":  # noqa: F821
-        return Profile(1)
-
-    seen = log_filter(lambda: get_user().id)
-    get_user()
-    assert seen == expected
-    assert "does not declare" in caplog.text
-
-
-def test_warning_of_a_changed_type(cache, log_filter, expected, caplog):
-    seen = log_filter(lambda: cache.get("user", lambda: Profile(1))["id"])
-    cache.get("user", lambda: Profile(1))
-    assert seen == expected
-    assert "will arrive as a dict" in caplog.text
 
 
 def test_warning_of_a_failed_refresh(client, log_filter, expected, caplog):

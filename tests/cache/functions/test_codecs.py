@@ -110,7 +110,7 @@ def test_write_to_a_function_key_keeps_the_same_types(client, write, key, caplog
         write(cache, function.key(1), value)
         assert describe(function(1)) == describe(converted or value)
     assert not caplog.records
-    assert cache.set("other", (1,)).value == [1]
+    assert cache.set("other", (1,)).value == (1,)
 
 
 def test_write_through_a_cache_object_with_other_options_keeps_the_same_types(client):

@@ -65,7 +65,7 @@ def test_records_of_drivers_come_back(client, record, declared):
 
 def test_asyncpg_record_keeps_a_repeated_column_name():
     pytest.importorskip("asyncpg")
-    codec = Codec().for_function("f", object, b"")
+    codec = Codec().for_function("f", object)
     record = codec.decode(*codec.encode(build_result_row("Record", ("a", "a"), 1, 2)))
     assert (repr(record), record["a"]) == ("<Record a=1 a=2>", 2)
 
