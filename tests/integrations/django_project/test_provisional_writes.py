@@ -334,3 +334,19 @@ def test_write_of_a_client_that_closes_in_the_transaction(server_url, namespace,
         own.cache("notes").write_through(1, "new", write)
         notes.load_elsewhere("old")
     assert (notes.cached(), caplog.text) == (None, "")
+
+
+@on_sqlite
+@pytest.mark.parametrize("in_callback", [False, True])
+@pytest.mark.parametrize("path", ["my-post", "news:local", None])
+def test_key_filled_in_by_hand_reaches_a_function_after_the_commit(path, in_callback):
+    cache, versions = get_client().cache("pages", beta=0), iter(["old", "new"])
+    page = cache.cached("page:{path}")(lambda path: next(versions))
+    with transaction.atomic():
+        write("new")
+        if in_callback:
+            transaction.on_commit(lambda: cache.invalidate(f"page:{path}"))
+        else:
+            cache.invalidate(f"page:{path}")
+        assert elsewhere(lambda: page(path) and cache.peek(page.key(path)).value) == "old"
+    assert page(path) == "new"
