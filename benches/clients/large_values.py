@@ -45,7 +45,7 @@ async def fencepost(url: str, value: str, codec: str, workload: str) -> AsyncIte
 
     codecs = {
         "plain": Codec(),
-        "exact": Codec(object),  # Without a type, dates and decimals would come back as strings.
+        "exact": Codec(),
         "pickle": Codec(format="pickle", secret=secrets.token_hex()),
     }
     with Client.from_url(url) as client:

@@ -327,6 +327,11 @@ def test_allowed_row_stays_whole(session, annotation):
     assert type(written(annotation, session.get(PlainUser, 1))[0]) is PlainUser
 
 
+@pytest.mark.parametrize("typed", [False, True])
+def test_row_is_converted_before_it_is_pickled(row, typed):
+    assert written(list[Public], [row], typed, format="pickle", secret="s" * 16) == ([ANN], False)
+
+
 def test_rows_of_queries_are_converted_only_to_a_class(session):
     query = sa.select(PlainUser.__table__)
     cursor = session.connection().connection.cursor()
