@@ -366,6 +366,11 @@ def test_every_run_matches_the_expression(text: str, start: datetime) -> None:
         ("* L * * *", "hour 'L'"),
         ("50-10 * * * *", "minute '50-10'"),
         ("*/0 * * * *", "minute '*/0'"),
+        ("*/90 * * * *", "cannot exceed 60; for a longer interval, use the queue's every()"),
+        ("0 */36 * * *", "cannot exceed 24"),
+        ("0 0 1-31/45 * *", "cannot exceed 31"),
+        ("0 0 1 */18 *", "cannot exceed 12"),
+        ("0 0 * * MON/14", "cannot exceed 7"),
         ("*/ * * * *", "minute '*/'"),
         ("1,,2 * * * *", "minute ''"),
         ("-5 * * * *", "minute ''"),
@@ -480,3 +485,14 @@ def test_rare_date_is_valid(days: str, first: str) -> None:
 def test_long_zone_name_is_refused() -> None:
     with pytest.raises(Refused, match="unknown time zone"):
         Cron("@daily", "a/" * 1000 + "b")
+
+
+def test_step_may_be_as_long_as_its_field() -> None:
+    assert Cron("*/60 */24 */31 */12 *").fields.ever_matches()
+
+
+def test_time_that_the_clocks_always_skip_is_refused() -> None:
+    with pytest.raises(Refused, match="never matches, because the clocks"):
+        Cron("*/15 2 * 3 SUN#2", "America/New_York")
+    for expression in ("15 2 * 3 SUN#2", "*/15 2 8 3 *", "*/15 2 29 2 */7"):
+        assert Cron(expression, "America/New_York").next()

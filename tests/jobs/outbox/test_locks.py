@@ -157,8 +157,11 @@ def test_table_grants_are_enough_on_postgres(engine, url, client, task):
         owner.exec_driver_sql(f"CREATE ROLE {role} LOGIN")
         owner.exec_driver_sql(f"GRANT SELECT, INSERT, DELETE ON fencepost_outbox TO {role}")
     restricted = create_engine(make_url(url).set(username=role))
-    relay = Relay(client, restricted, batch=2)
+    relay = Relay(client, restricted, batch=2, confirm_after=0)
     commit(restricted, task, 5)
+    with pytest.raises(Unavailable, match="permission denied"):
+        Relay(client, restricted).once()  # It may not mark the rows.
+    assert backlog(engine) == 5
     with engine.connect() as stalled:
         stalled.execute(delete(outbox.outbox))
         assert drain(relay) == 5

@@ -64,6 +64,7 @@ _DAY: Final = timedelta(days=1)
 _SECOND: Final = timedelta(seconds=1)
 _ERA: Final = 146_097  # The Gregorian calendar, including weekdays, repeats after this many days.
 _YEARS: Final = range(2000, 2028)  # Both common and leap years start on every weekday in these.
+_RAREST_DAY: Final = 41 * 366 * _DAY  # 29 February returns to a weekday after at most 40 years.
 _LAST: Final = datetime.max - 4 * _DAY
 
 
@@ -108,7 +109,15 @@ class _Field:
                 high = max(low, 6) if self.names is _DAYS else self.high  # Do not wrap to Sunday.
         if slash and not (step_text.isascii() and step_text.isdecimal() and int(step_text) > 0):
             raise self.error(text, f"the step {step_text!r} must be a positive integer")
-        return set(range(low, high + 1, int(step_text) if slash else 1))
+        step = int(step_text) if slash else 1
+        span = 7 if self.names is _DAYS else self.high - self.low + 1
+        if step > span:
+            raise self.error(
+                text,
+                f"a step starts again within its field, so it cannot exceed {span}; "
+                "for a longer interval, use the queue's every()",
+            )
+        return set(range(low, high + 1, step))
 
 
 _MINUTE: Final = _Field("minute", 0, 59)
@@ -276,6 +285,12 @@ class Cron:
             raise Refused(
                 f"cron expression {expression!r} never matches, because no month has that day"
             )
+        today = datetime.now(UTC).replace(tzinfo=None)
+        if not (self.fields.fixed or any(self._walk(today, today + _RAREST_DAY))):
+            raise Refused(
+                f"cron expression {expression!r} never matches, because the clocks of "
+                f"{self.zone.key} always skip those times; choose another hour"
+            )
 
     def __repr__(self) -> str:
         return f"Cron({self.expression!r}, tz={self.zone.key!r})"
@@ -322,10 +337,10 @@ class Cron:
 
     # -- The methods below use naive datetimes, in UTC unless they are named local.
 
-    def _walk(self, start: datetime) -> Iterator[datetime]:
-        """Yield every run time from the start of ``start``'s day."""
+    def _walk(self, start: datetime, end: datetime = _LAST) -> Iterator[datetime]:
+        """Yield every run time from the start of ``start``'s day, until about ``end``."""
         begin = datetime.combine(start.date(), time())
-        while begin < _LAST:
+        while begin < end:
             # A UTC day overlaps the same local date and one of the adjacent dates.
             near = begin.date() - _DAY
             if (found := self._next_day(near)) is None:

@@ -28,7 +28,6 @@ from sqlalchemy.exc import DBAPIError
 
 from fencepost._core.aio import run_to_completion
 from fencepost.errors import Unavailable
-from fencepost.jobs.logs.log import ThrottledLog
 from fencepost.jobs.outbox.protocol import Route, Row
 from fencepost.jobs.outbox.tables import DELIVERED, IS_DELIVERED, NowMs, outbox
 from fencepost.sql.connections import engines
@@ -41,9 +40,7 @@ if TYPE_CHECKING:
 
 _LOCK_WAIT_MS: Final = 100
 """The wait where locked rows cannot be skipped. It lets a relay pass between short transactions."""
-_MYSQL_DENIED: Final = (1142, 1143)
 _MARK: Final = update(outbox).values(task=DELIVERED + func.substr(outbox.c.task, 1, 200))
-_log: Final = ThrottledLog(per_minute=1)
 T = TypeVar("T")
 E = TypeVar("E", Engine, "AsyncEngine")
 _ROWS = select(
@@ -110,12 +107,9 @@ def _change_on_postgres(
             func.set_config("lock_timeout", f"{_LOCK_WAIT_MS}ms", True),
         )
     )
-    if may_lock:  # FOR UPDATE needs this privilege.
+    if may_lock:  # FOR UPDATE needs this privilege, which a relay with confirm_after=0 may lack.
         unlocked = select(outbox.c.number).where(matches).with_for_update(skip_locked=True)
         matches = outbox.c.number.in_(unlocked)
-    elif change is _MARK:
-        _warn_of_missing_privilege()
-        change = delete(outbox)
     return set(connection.scalars(change.where(matches).returning(outbox.c.number)))
 
 
@@ -135,29 +129,9 @@ def _change_on_mysql(
             f"({listed}) AS listed STRAIGHT_JOIN {table} "
             f"FORCE INDEX (PRIMARY) ON {table}.number = listed.number"
         )
-        if not (change is _MARK and _mark_on_mysql(connection, joined)):
-            connection.exec_driver_sql(f"DELETE {table} FROM {joined}")
+        mark = f"UPDATE {joined} SET task = CONCAT('{DELIVERED}', LEFT(task, 200))"  # noqa: S608
+        connection.exec_driver_sql(mark if change is _MARK else f"DELETE {table} FROM {joined}")
     return numbers
-
-
-def _mark_on_mysql(connection: Connection, joined: str) -> bool:
-    try:
-        connection.exec_driver_sql(
-            f"UPDATE {joined} SET task = CONCAT('{DELIVERED}', LEFT(task, 200))"  # noqa: S608
-        )
-    except DBAPIError as error:
-        if not any(code in getattr(error.orig, "args", ()) for code in _MYSQL_DENIED):
-            raise
-        _warn_of_missing_privilege()
-        return False
-    return True
-
-
-def _warn_of_missing_privilege() -> None:
-    _log.warning(
-        "the relay deletes delivered rows at once, so a failover can lose their jobs; "
-        "grant UPDATE on fencepost_outbox. To accept that loss without a warning, pass confirm_after=0"
-    )
 
 
 def _table_name(connection: Connection) -> str:
