@@ -2,6 +2,8 @@
 
 import contextlib
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
 
 import sqlalchemy as sa
 
@@ -49,7 +51,18 @@ class Site:
                 raise OSError("no such mailbox")
             self.sent.append(subject)
 
-        self.task = send
+        @self.queue.job(name="invoice", key=str, unique=3600)
+        def invoice(order: int) -> tuple[Decimal, datetime] | str:
+            return Decimal("1.50"), datetime(2027, 1, 1, tzinfo=UTC)
+
+        self.task, self.invoice = send, invoice
+
+    def send_invoice(self, order):
+        job = self.invoice.send(order)
+        return [job.verdict, job.id]
+
+    def result(self, id):
+        return [*map(str, self.queue.handle(id).result())]
 
     def close(self):
         self.stack.close()

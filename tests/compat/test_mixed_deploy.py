@@ -89,6 +89,14 @@ def test_each_job_runs_once_in_the_other_release(pair):
     assert first.work() == []
 
 
+def test_finished_job_keeps_its_key_and_its_result_for_the_other_release(pair):
+    first, second = pair
+    _, id = second.send_invoice(7)
+    first.work()
+    assert first.send_invoice(7)[0] == second.send_invoice(7)[0] == "recent"
+    assert second.result(id) == ["1.50", "2027-01-01 00:00:00+00:00"]
+
+
 def test_dead_job_is_replayed_by_the_other_release(pair):
     first, second = pair
     second.send("bounces")

@@ -24,7 +24,7 @@ from fencepost.jobs import (
     protocol,
     this_job,
 )
-from fencepost.jobs.base import _batches
+from fencepost.jobs.binding import _batches
 from fencepost.jobs.scripts import Counts
 from fencepost.jobs.task import IdGenerator, new_id
 from fencepost.jobs.worker import attempts
@@ -542,7 +542,7 @@ async def test_unique_key_enqueue_results(aclient: AsyncClient) -> None:
     mail = aclient.jobs("mail")
     go = asyncio.Event()
 
-    @mail.job(key=lambda user: f"welcome:{user}")
+    @mail.job(key=lambda user: f"welcome:{user}", unique="running")
     async def welcome(user: int) -> None:
         await go.wait()
 

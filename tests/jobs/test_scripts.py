@@ -379,7 +379,8 @@ def test_unique_for_a_period_after_completion(driver: QueueDriver) -> None:
     assert driver.verdicts(make_job("2", window="60000", key="k")) == ["running"]
     driver.turn(identity, 0, done(claim))
     assert driver.verdicts(make_job("3", window="60000", key="k")) == ["recent"]
-    driver.client.command("ZADD", driver.keys.remembered, 1, "kk")  # The window has passed.
+    for entry in driver.client.command("ZRANGE", driver.keys.remembered, 0, -1):
+        driver.client.command("ZINCRBY", driver.keys.remembered, -60_001, entry)
     assert driver.verdicts(make_job("4", window="60000", key="k")) == ["created"]
     driver.take(identity)
     assert driver.client.command("ZSCORE", driver.keys.remembered, "kk") is None

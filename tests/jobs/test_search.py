@@ -176,3 +176,22 @@ def test_match_sees_only_the_start_of_the_last_error(client):
     [job] = queue.dead.list(match="first")
     assert len(job.reason) == 512
     assert queue.dead.list(match="last") == queue.dead.list(match="smtp") == []
+
+
+@pytest.mark.parametrize("state", ["ready", "due", "dead"])
+def test_next_page_reads_only_its_own_jobs_unless_one_has_moved(client, monkeypatch, state):
+    queue, examined, select = client.jobs("q"), [], Search._select
+    tasks = [queue.task("mail"), queue.task("other"), queue.task("mail", concurrency=20)]
+    for number in range(12):
+        tasks[number % 3].after(3600 if state == "due" else 0).send(number)
+    if state == "dead":
+        queue.worker().run(burst=True)
+
+    def page(first, limit=3):
+        return [job.id for job in queue.list_jobs(state, first, limit, task="mail")]
+
+    whole = page(0, 100)
+    monkeypatch.setattr(Search, "_select", lambda *args: examined.append(1) or select(*args))
+    assert (page(0) + page(3) + page(6), len(examined)) == (whole, 12)
+    queue.handle(page(0)[0]).cancel()
+    assert page(3) == whole[4:7]

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 from fencepost._context import ClientContext
 from fencepost._core.keys import job_keys, unescape
-from fencepost.errors import OutcomeUnknown
+from fencepost.errors import OutcomeUnknown, Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.destination import Destination
 from fencepost.jobs.encoding.record import expiry_of, unpack_for_display, with_direct_mark
 from fencepost.jobs.hooks import Hooks
 from fencepost.jobs.options import QueueOptions
-from fencepost.jobs.protocol import Added, NewJob, QueueContext
+from fencepost.jobs.protocol import MAX_BATCH, Added, NewJob, QueueContext, batch_length
 from fencepost.observe.jobs import JobSent
 
 _CLOCK_ERROR_MS: Final = 50
@@ -40,10 +40,25 @@ class QueueBinding:
         )
         self.skipped_ms = 0  # The time that DueJobs has skipped, which counts towards deadlines.
         self.hooks = Hooks()
+        self.bookmarks: dict[object, Any] = {}  # The ends of listed pages; see search.py.
         self.destination = Destination(client, self.context.keys)
 
     async def enqueue(self, jobs: Sequence[NewJob]) -> list[Added]:
-        """Add one batch of jobs, and emit an event for each."""
+        """Add jobs in batches, and emit an event for each.
+
+        Raises:
+            Refused: A dead job has the id of one of the jobs. The others have been added.
+        """
+        added: list[Added] = []
+        for batch in (jobs,) if len(jobs) == 1 else _batches(jobs):
+            added += await self._add(batch)
+        for verdict, id in added:
+            if verdict == "dead":
+                others = "" if len(jobs) == 1 else ". Each job whose id is not dead was sent"
+                raise Refused(f"the job was not sent, because {dead_id(self.name, id)}{others}")
+        return added
+
+    async def _add(self, jobs: Sequence[NewJob]) -> list[Added]:
         timeout = self.client.wire_options.timeout
         advice = _MAY_RUN
         sent_by_ms = None
@@ -59,9 +74,26 @@ class QueueBinding:
             raise protocol.with_advice(error, advice) from error.__cause__
         if (listener := self.client.hook.listener) is not None:
             for job, (verdict, id) in zip(jobs, added, strict=True):
-                task = unpack_for_display(job.record).task
-                listener(JobSent(self.name, task, unescape(id), verdict))
+                if verdict != "dead":
+                    task = unpack_for_display(job.record).task
+                    listener(JobSent(self.name, task, unescape(id), verdict))
         return added
+
+
+def dead_id(queue: str, id: str) -> str:
+    """Explain that a dead job holds an id, and how to free it."""
+    return (
+        f"the dead job {unescape(id)!r} of queue {queue!r} still has that id; if that job must "
+        "run, fix its cause and call queue.dead.replay(id). Otherwise call queue.dead.discard(id), "
+        "which deletes it"
+    )
+
+
+def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
+    sizes, start = [len(job.record) for job in jobs], 0
+    while count := batch_length(sizes[start : start + MAX_BATCH]):
+        yield jobs[start : start + count]
+        start += count
 
 
 def _as_direct(job: NewJob) -> NewJob:

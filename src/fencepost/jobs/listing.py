@@ -54,7 +54,9 @@ async def read_page(
     validate.choice("state", state, inspect.STATES)
     validate.integer("first", first)
     validate.integer("limit", limit)
-    found = await select_jobs(queue.client.port, queue.context, state, selection, limit, first)
+    found = await select_jobs(
+        queue.client.port, queue.context, state, selection, limit, first, queue.bookmarks
+    )
     return [_queued_job(job, body, state) for job, body, _ in found]
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Final, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any, Final, NamedTuple
 
 from fencepost._core import commands
 from fencepost._core.keys import unescape
@@ -27,6 +27,8 @@ WAITING: Final = ("due", "ready")
 """The states of a waiting job, in an order in which a search meets one that becomes ready."""
 INTERNAL_PREFIX: Final = "fencepost."
 """Starts the names of fencepost's own tasks."""
+_BOOKMARK_TTL: Final = 10.0
+_MAX_BOOKMARKS: Final = 100
 _FIRST_PAGE: Final = 50
 _PAGE_BYTES: Final = 1 << 20  # The jobs of each page predict how many fit in the next.
 
@@ -93,6 +95,25 @@ class Search:
 
         progress = await self._walk(take) if limit else Progress(0, None)
         return list(found.values()), progress
+
+    async def position(self, cursor: Cursor) -> int | None:
+        """Return the number of jobs up to and including a cursor's, or None if that job has moved."""
+        *earlier, last = (await self._ranges())[: cursor.part + 1]
+        is_dead = last.state == "dead"
+        score, rank, before, *counts = await self.io.all(
+            [
+                commands.read("ZSCORE", last.key, cursor.id),
+                commands.read("ZREVRANK" if is_dead else "ZRANK", last.key, cursor.id),
+                commands.read("ZCOUNT", last.key, "-inf", f"({last.start}"),
+                *[
+                    commands.read("ZCOUNT", each.key, each.start, f"({each.below}")
+                    for each in earlier
+                ],
+            ]
+        )
+        if score is None or rank is None or float(score) != cursor.score:
+            return None
+        return int(sum(counts) + rank + 1 - (0 if is_dead else before))
 
     async def count(self) -> tuple[Counter[str], Progress]:
         """Return the number of selected jobs of each task."""
@@ -174,11 +195,40 @@ class Search:
         return await inspect.read_stored(self.io, self.queue, state, ids)
 
 
+class _Bookmark(NamedTuple):
+    """The end of a page, the number of jobs of all tasks up to there, and its own expiry."""
+
+    cursor: Cursor
+    position: int
+    until: float
+
+
 async def select_jobs(
-    io: Port, queue: QueueContext, state: str, selection: Selection, limit: int, offset: int
+    io: Port,
+    queue: QueueContext,
+    state: str,
+    selection: Selection,
+    limit: int,
+    offset: int,
+    bookmarks: dict[object, Any] | None = None,
 ) -> list[FoundJob]:
-    """Return one page of the selected jobs in a state. Without a filter, only that page is read."""
+    """Return one page of the selected jobs in a state. Without a filter, only that page is read.
+
+    With the same ``bookmarks``, the next page starts where this one ended, unless jobs have moved.
+    """
     if not selection:
         return await inspect.list_with_bodies(io, queue, state, limit, offset)
-    found, _ = await Search(io, queue, [state], selection).find(limit, offset)
+    search = Search(io, queue, [state], selection)
+    bookmarks = {} if bookmarks is None else bookmarks
+    mark = bookmarks.pop((state, selection, offset), None)
+    if mark and io.now() < mark.until and await search.position(mark.cursor) == mark.position:
+        found, (examined, cursor) = await replace(search, after=mark.cursor).find(limit)
+        examined += mark.position
+    else:
+        found, (examined, cursor) = await search.find(limit, offset)
+    if len(bookmarks) >= _MAX_BOOKMARKS:
+        bookmarks.clear()
+    if cursor:
+        mark = _Bookmark(cursor, examined, io.now() + _BOOKMARK_TTL)
+        bookmarks[state, selection, offset + limit] = mark
     return found

@@ -44,10 +44,10 @@ class AsyncTask(Task[P, R]):
         return AsyncTiming(self).at(at)
 
     def named(self, id: Key, *, remember: Duration = 0) -> AsyncTiming[P, R]:
-        """Set the job's id. A second send is dropped while the first job waits, runs or is dead.
+        """Set the job's id. A second send is dropped while the first job waits or runs.
 
-        Once that job is done, its id is free again, unless both sends pass ``remember``, and that
-        time has not passed since the first.
+        While that job is dead, a send raises ``Refused``. Once it is done, its id is free again.
+        If both sends pass ``remember``, the second is dropped for that time, whatever the outcome.
         """
         return AsyncTiming(self).named(id, remember=remember)
 
@@ -123,10 +123,10 @@ class SyncTask(Task[P, R]):
         return SyncTiming(self).at(at)
 
     def named(self, id: Key, *, remember: Duration = 0) -> SyncTiming[P, R]:
-        """Set the job's id. A second send is dropped while the first job waits, runs or is dead.
+        """Set the job's id. A second send is dropped while the first job waits or runs.
 
-        Once that job is done, its id is free again, unless both sends pass ``remember``, and that
-        time has not passed since the first.
+        While that job is dead, a send raises ``Refused``. Once it is done, its id is free again.
+        If both sends pass ``remember``, the second is dropped for that time, whatever the outcome.
 
         Examples:
             >>> for _ in range(2):

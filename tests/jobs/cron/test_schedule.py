@@ -361,21 +361,17 @@ def test_skipped_and_missed_runs_are_logged(client: Client, caplog, hourly: str)
     assert caplog.text.count("schedule tidy skipped") == 2
 
 
-def test_schedule_declared_while_a_worker_runs_warns_once(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_declarations_are_refused_while_a_worker_runs(client: Client) -> None:
     queue = client.jobs("q")
-
-    @queue.job()
-    def declare(name: str) -> None:
-        queue.cron("0 3 29 2 *", name=name)(lambda: None)
-
-    declare("before")
-    declare.send("during")
-    queue.worker().run(burst=True)
-    declare("after")
-    [warning] = [message for message in caplog.messages if "was declared" in message]
-    assert "'during'" in warning
+    declarations = (queue.cron("0 3 29 2 *", name="late"), queue.on_startup)
+    with queue.worker():
+        until_sync(lambda: queue.tasks.schedulers)
+        for declare in declarations:
+            with pytest.raises(Refused, match="after its worker has started"):
+                declare(lambda: None)
+    for declare in declarations:
+        declare(lambda: None)
+    assert [schedule.name for schedule in queue.tasks.schedules] == ["late"]
 
 
 def test_run_now_refuses_a_schedule_that_is_removed_between_its_reads(client, monkeypatch):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -19,7 +19,6 @@ from hypothesis import strategies as st
 from fencepost import Refused
 from fencepost.jobs import Backoff, JobFailed, Retry, Snooze, TaskOptions
 from fencepost.jobs.encoding import record
-from fencepost.jobs.worker.maintenance import Maintenance
 
 if TYPE_CHECKING:
     from numbers import Number
@@ -105,9 +104,9 @@ def test_arguments_and_results_keep_value_type_and_zone(client, annotation, valu
 def test_subclasses_and_excluded_or_unset_fields_arrive_unchanged(client, annotation, value):
     received = []
     task = echo_task(client, annotation, received)
-    task.send(value)
+    handle = task.send(value)
     task.queue.worker().run(burst=True)
-    assert received == [value]
+    assert received == [value] == [handle.result()]
     assert getattr(received[0], "model_fields_set", None) == getattr(
         value, "model_fields_set", None
     )
@@ -124,21 +123,12 @@ def test_subclasses_and_excluded_or_unset_fields_arrive_unchanged(client, annota
         (date | datetime, date.min),
     ],
 )
-def test_member_of_a_union_keeps_its_type(client, annotation, value, caplog):
+def test_member_of_a_union_keeps_its_type(client, annotation, value):
     received = []
     task = echo_task(client, annotation, received)
-    task.send(value)
-    assert "will arrive" not in caplog.text
+    handle = task.send(value)
     task.queue.worker().run(burst=True)
-    assert received == [value]
-
-
-def test_value_outside_an_ambiguous_union_still_arrives_as_plain_data(client):
-    received = []
-    task = echo_task(client, str | datetime, received)
-    task.send(Decimal("1.5"))
-    task.queue.worker().run(burst=True)
-    assert received == ["1.5"]
+    assert received == [value] == [handle.result()]
 
 
 OFFSETS = st.integers(-720, 840).map(lambda minutes: timezone(timedelta(minutes=minutes)))
@@ -181,15 +171,6 @@ def test_wrong_type_is_rejected_by_every_way_of_sending(client, annotation, valu
     with pytest.raises(Refused, match="'value'"):
         task.queue.every(60, kwargs={"value": value}, name="scheduled")(task)
     assert (task.queue.count().ready, task.queue.count().due) == (0, 0)
-
-
-def test_unannotated_value_that_changes_type_warns_once(client, caplog):
-    task = echo_task(client, Any, [])
-    task.send([1, "a"])
-    assert not caplog.records
-    task.send([UUID(int=1)])
-    task.send([UUID(int=2)])
-    assert caplog.text.count("UUID") == 1
 
 
 def test_unresolvable_annotation_does_not_disable_the_others(client):
@@ -244,21 +225,84 @@ class Login(pydantic.BaseModel):
     token: pydantic.SecretStr | None = pydantic.Field(None, exclude=True)
 
 
+class Seasonal(tzinfo):
+    """A zone with daylight saving time that is no ``ZoneInfo``, like those of pytz."""
+
+    def utcoffset(self, at):
+        return at and timedelta(hours=2 if 3 < at.month < 11 else 1)
+
+    def dst(self, at):
+        return None
+
+
+@dataclass
+class Note:
+    details: Any
+
+
+class Price(pydantic.BaseModel):
+    cents: int
+
+    @pydantic.field_validator("cents")
+    @classmethod
+    def from_euros(cls, euros):
+        return euros * 100
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Any, Decimal("1.50")),
+        (Any, {"ids": (1, UUID(int=1))}),
+        (Any, {1, 2}),
+        (Any, Booking(INDIA)),
+        (Any, datetime(2027, 1, 1)),
+        (str, UUID(int=1)),
+        (str | datetime, Decimal("1.5")),
+        (Note, Note(Decimal(1))),
+        (Note, {"details": Decimal(1)}),
+        (tuple[Any, ...], [Decimal(1)]),
+        (tuple[Booking, ...], ({"at": INDIA, "seat": 7},)),
+        (list[bytes], ["aGk="]),
+        (Login, Login(token="hunter2")),
+        (datetime, datetime(2027, 1, 1, tzinfo=Seasonal())),
+    ],
+)
+def test_argument_that_would_change_is_refused(client, annotation, value):
+    task = echo_task(client, annotation, [])
+    with pytest.raises(Refused, match="task 'echo'"):
+        task.send(value)
+    assert task.queue.count().ready == 0
+
+
 @pytest.mark.parametrize(
     ("annotation", "sent", "expected"),
     [
-        (bytes, "aGk=", b"hi"),
-        (list[bytes], ["aGk="], [b"hi"]),
-        (Login, Login(token="hunter2"), Login(token=None)),
+        (Any, {"a": (1, (2,))}, {"a": [1, [2]]}),
+        (float, 1, 1.0),
+        (UUID, str(UUID(int=1)), UUID(int=1)),
+        (Price, {"cents": 5}, Price(cents=5)),
+        (Price, Price(cents=5), Price(cents=5)),
+        (datetime, pydantic.TypeAdapter(datetime).validate_python(INDIA.isoformat()), INDIA),
     ],
 )
-def test_argument_that_changes_is_sent_with_one_warning(client, annotation, sent, expected, caplog):
+def test_tuples_and_requested_conversions_are_sent(client, annotation, sent, expected):
     task = echo_task(client, annotation, received := [])
-    task.send(sent)
-    task.send(sent)
-    assert len(caplog.records) == 1
+    handle = task.send(sent)
     task.queue.worker().run(burst=True)
-    assert received == [expected] * 2
+    assert repr([*received, handle.result()]) == repr([expected] * 2)
+
+
+def test_result_without_an_annotation_is_exact_or_raises(client):
+    queue, value = client.jobs("q"), {"total": Decimal("1.50"), "at": [INDIA, datetime.now(UTC)]}
+    exact = queue.job(name="exact")(lambda: value).send()
+    undeclared = queue.job(name="undeclared")(lambda: Note(1)).send()
+    queue.worker().run(burst=True)
+    assert repr(exact.result()) == repr(value)
+    with pytest.raises(JobFailed, match="return annotation of 'undeclared'"):
+        undeclared.result()
+    assert queue.handle(exact.id).result() == value | {"total": "1.50"}
+    assert queue.handle(undeclared.id).result() == {"details": 1}
 
 
 class Uninspectable(pydantic.BaseModel):
@@ -267,22 +311,8 @@ class Uninspectable(pydantic.BaseModel):
         raise RuntimeError("the schema is broken")
 
 
-@pytest.mark.parametrize("guarded", [True, False])
-def test_annotation_that_raises_stops_no_other_task(client, caplog, monkeypatch, guarded):
+def test_annotation_that_raises_stops_no_other_task(client):
     queue = echo_task(client, Uninspectable, []).queue
     handle = queue.job(name="welcome")(lambda: "sent").send()
-    if not guarded:
-        monkeypatch.setattr(Maintenance, "_fields_of", lambda _, task: task.converter.fields)
-        with pytest.raises(RuntimeError, match="the schema is broken"):
-            queue.worker().run(burst=True)
-        return
     queue.worker().run(burst=True)
     assert handle.result() == "sent"
-    assert caplog.text.count("cannot read the annotations of task echo") == 1
-
-
-def test_result_under_the_annotation_basemodel_is_plain_data(client):
-    task = echo_task(client, pydantic.BaseModel, [])
-    handle = task.send(Patch(name="a"))
-    task.queue.worker().run(burst=True)
-    assert handle.result() == {"at": None, "name": "a"}

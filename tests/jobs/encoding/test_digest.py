@@ -56,7 +56,9 @@ class Shop:
         self.attempts = []
         self.during_attempt = lambda: None
 
-        def credit(order, note=None, payment: Card | Voucher | None = None):
+        def credit(
+            order, note=None, payment: Card | Voucher | None = None, tags: set[int] | None = None
+        ):
             self.attempts.append((this_job().id, this_job().tries))
             self.during_attempt()
             raise OSError("the mail server is busy")
@@ -127,7 +129,7 @@ def call(*args, **kwargs):
         (call(1, 2), call(note=2, order=1), True),
         (call(order=1), call(1), True),
         (call({"a": 1, "b": [{"c": 2, "d": 3}]}), call({"b": [{"d": 3, "c": 2}], "a": 1}), True),
-        (call({0, 8}), call({8, 0}), True),
+        (call(1, tags={0, 8}), call(1, tags={8, 0}), True),
         (call(EVERY_KIND, 1), call(EVERY_KIND, note=1), True),
         (call(1, payment=Voucher(1)), call(payment=Voucher(1), order=1), True),
         (call(EVERY_KIND, 1), call(EVERY_KIND, 2), False),

@@ -9,7 +9,8 @@ import msgspec
 import pydantic
 import pytest
 
-from fencepost.jobs import Backoff, this_job
+from fencepost import Refused
+from fencepost.jobs import this_job
 from fencepost.jobs.encoding.record import UnknownTask
 from support.until import until_sync
 
@@ -86,39 +87,50 @@ def test_job_with_a_new_field_is_left_to_a_newer_worker(client, kind, place, cap
     assert handle.result() == ["order", "cents"]
 
 
-def test_job_with_a_removed_field_runs_after_one_wait_with_a_warning(client, caplog):
+@pytest.mark.parametrize("by_name", [False, True])
+def test_job_with_a_removed_field_is_dead_after_one_wait(client, by_name):
     old, value = release(client, ["order", "cents"])
-    handle, options = old.send(value), {"retries": 1, "backoff": Backoff(3600)}
-    patient, _ = release(client, ["order"], **options)
-    hasty, _ = release(client, ["order"], deploy_wait=0.001, **options)
-    assert work(patient, handle).counts.tries == 0
-    until_sync(lambda: work(hasty, handle).counts.tries == 1)
-    assert "runs without its unknown fields: Refund.cents" in caplog.text
-    assert work(patient, handle).state == "done"
+    handle = (client.jobs("q").task("refund") if by_name else old).send(value)
+    patient, _ = release(client, ["order"])
+    hasty, _ = release(client, ["order"], deploy_wait=0.001)
+    assert work(patient, handle).state == "due"
+    until_sync(lambda: work(hasty, handle).state == "dead")
+    assert "Refund.cents" in handle.status().counts.reason
+    lenient, _ = release(client, ["order"], ignore_fields=["cents"])
+    lenient.queue.dead.replay(handle.id)
+    assert work(lenient, handle).state == "done"
 
 
-@pytest.mark.parametrize("sender", ["name", "dict"])
-@pytest.mark.parametrize("kind", ["dataclass", "typeddict", "pydantic"])
-def test_extra_key_that_nobody_declares_causes_no_wait(client, kind, sender, caplog):
-    task, _ = release(client, ["order"], kind)
-    send = client.jobs("q").task("refund").send
-    if sender == "dict":
-        send = client.jobs("q").job(name="refund")(lambda argument: None).send
-    handles = [send({"order": 7, "cents": 5}) for _ in range(2)]
-    task.queue.worker().run(burst=True)
-    assert [handle.result() for handle in handles] == [["order"]] * 2
-    assert caplog.text.count("without their unknown fields") == 1
+def test_renamed_field_keeps_its_value_under_an_alias(client):
+    old = pydantic.create_model("Order", coupon=(str, ""), note=(str, ""))
+    voucher = pydantic.Field("", validation_alias=pydantic.AliasChoices("voucher", "coupon"))
+    new, received = pydantic.create_model("Order", voucher=(str, voucher), note=(str, "")), []
+    work(receiver(client, new, received), receiver(client, old).send(old(coupon="HALF")))
+    assert [order.voucher for order in received] == ["HALF"]
 
 
-@pytest.mark.parametrize("reason", ["deploy_wait", "live worker"])
-def test_job_sent_by_name_can_wait_for_a_newer_worker(client, reason):
-    old, _ = release(client, ["order"], deploy_wait=600 if reason == "deploy_wait" else None)
-    new, _ = release(client, ["order", "cents"])
-    if reason == "live worker":
-        new.queue.worker().run(burst=True)
-    handle = client.jobs("q").task("refund").send({"order": 7, "cents": 7})
-    assert work(old, handle).state == "due"
-    assert work(new, handle).state == "done"
+@pytest.mark.parametrize(
+    ("function", "ignored", "expected"),
+    [
+        (lambda post, urgent, everyone=False: [urgent, everyone], (), [True, False]),
+        (lambda post, everyone=False, urgent=False: [urgent, everyone], (), [True, False]),
+        (lambda post, *, urgent: [urgent], (), [True]),
+        (lambda *args: args, (), [1, True]),
+        (lambda post, everyone=False: [everyone], ["urgent"], [False]),
+        (lambda post, everyone=False: [everyone], (), "dead"),
+        (lambda post, *users: users, (), "dead"),
+    ],
+)
+def test_positional_argument_stays_with_its_parameter(client, function, ignored, expected):
+    handle = client.jobs("q").job(name="notify")(lambda post, urgent: None).send(1, True)
+    state = work(client.jobs("q").job(name="notify", ignore_fields=ignored)(function), handle).state
+    assert (handle.result() if state == "done" else state) == expected
+
+
+def test_new_parameter_does_not_take_a_value_of_star_args(client):
+    handle = client.jobs("q").job(name="notify")(lambda post, *users: None).send(1, 2, 3)
+    new = client.jobs("q").job(name="notify")(lambda post, author, *users: None)
+    assert work(new, handle).state == "dead"
 
 
 @pytest.mark.parametrize("problem", ["field", "task"])
@@ -150,12 +162,15 @@ class Click(Event):
     button: int
 
 
-@pytest.mark.parametrize("value", [{"id": 1, "extra": 2}, Click(1, 2)], ids=type)
-def test_extra_data_from_a_sender_of_the_same_release_causes_no_wait(client, value):
-    @client.jobs("q").job()
+def test_extra_data_from_a_sender_of_the_same_release_causes_no_wait(client):
     def track(event: Event): ...
 
-    assert work(track, track.send(value)).state == "done"
+    strict = client.jobs("q").job()(track)
+    assert work(strict, strict.send(Click(1, 2))).state == "done"
+    with pytest.raises(Refused, match=r"does not know Event\.extra"):
+        strict.send({"id": 1, "extra": 2})
+    lenient = client.jobs("q").job(ignore_fields=["extra"])(track)
+    assert work(lenient, lenient.send({"id": 1, "extra": 2})).state == "done"
 
 
 def test_handler_can_report_an_unknown_task_without_using_a_retry(client):
@@ -195,8 +210,8 @@ def test_member_of_a_union_keeps_its_class_when_a_field_is_added_or_removed(clie
     assert work(receiver(client, with_cents, received), handle).state == "done"
     handle = receiver(client, with_cents).send([long(order=2, cents=5)])
     assert work(receiver(client, without, received), handle).state == "due"
-    assert work(receiver(client, without, received, deploy_wait=0), handle).state == "done"
-    assert received == [[long(order=1, cents=0)], [short(order=2)]]
+    assert work(receiver(client, without, received, deploy_wait=0), handle).state == "dead"
+    assert received == [[long(order=1, cents=0)]]
 
 
 def test_new_member_of_a_union_is_left_to_a_newer_worker(client):

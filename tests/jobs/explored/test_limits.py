@@ -190,3 +190,21 @@ def test_debounced_job_follows_a_predecessor_whose_worker_crashes(scratch):
 )
 def test_each_guard_of_debouncing_is_necessary(scratch, old, new, phrase):
     found(debounced(scratch, mutate(SCRIPTS, "turn", old, new)), phrase)
+
+
+@pytest.mark.parametrize("verdict", ["D", "S"])
+def test_job_sent_during_a_run_starts_after_it(scratch, verdict):
+    def report(scripts, limits):
+        world = JobsWorld(scripts)
+        first = make_job("1", "0", window="r", key="k", limits=limits)
+        second = make_job("2", "0", window="r", key="k", limits="d")
+        actors = {
+            "a": world.worker(verdict=verdict),
+            "b": world.worker(),
+            "s": world.sender(second),
+        }
+        return run(scratch, world, [first], actors, in_order)
+
+    clean(report(SCRIPTS, "d"))
+    ignores = mutate(SCRIPTS, "turn", "if started and started ~= id and", "if false and")
+    found(report(ignores, "d"), "no wait", "before its predecessor")

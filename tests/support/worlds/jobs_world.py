@@ -420,6 +420,9 @@ class JobsWorld:
         for id, record in bodies.items():
             window, key = record.partition("\n")[0].split()[4:6]
             waits = id in view.value(self.keys.due, {}) or id in view.value(self.keys.ready, {})
+            newer = holders.get(key)
+            if newer != id and bodies.get(newer, "").endswith("\nd"):
+                continue  # A job that follows this one has taken over its key.
             if (window == "r" and id not in view.value(self.keys.dead, {})) or (
                 window == "p" and waits
             ):

@@ -28,6 +28,8 @@ def add(message: Message) -> None:
     """
     if not isinstance(message, Message):
         raise Refused(f"outbox.add() takes the result of task.message(), got {message!r}")
+    if message.repeated_job() is not None:
+        return
     connection = _connection()
     dialect = dialect_for(connection.vendor)
     compiled: Any = insert_statement(message, dialect).inline().compile(dialect=dialect)

@@ -1,4 +1,4 @@
--- needs: replace, duplicate
+-- needs: replace, duplicate, task_key
 -- Converts a due time: a signed number is milliseconds from now, and any other is a Unix time in milliseconds.
 local function due_time(when, now_ms)
   local number = tonumber(when)
@@ -6,9 +6,10 @@ local function due_time(when, now_ms)
   return number
 end
 
-local function is_remembered(q, name, now_ms)
-  local until_ms = redis.call('ZSCORE', q.remembered, name)
-  return until_ms and tonumber(until_ms) > now_ms
+-- Returns whether a stored job is dead, without the dead set, which is not among the keys of a send.
+local function is_dead(q, id)
+  return redis.call('HEXISTS', q.counts, id) == 1 and redis.call('HEXISTS', q.claims, id) == 0
+    and not redis.call('ZSCORE', q.due, id) and not redis.call('ZSCORE', q.ready, id)
 end
 
 -- Returns a result code and the holder's id if the unique key is unavailable.
@@ -24,13 +25,15 @@ end
 -- The time of a debounced key's latest send is kept, so that an older outbox row cannot undo that send.
 local SEND_KEPT_MS = 600000
 
-local function send_entry(key) return 'd' .. key end
+local function send_entry(record, key) return 'd' .. scoped_key(record, key) end
 
-local function remember_send(q, key, sent_ms)
-  redis.call('ZADD', q.remembered, 'GT', digits(sent_ms + SEND_KEPT_MS), send_entry(key))
+local function remember_send(q, record, key, sent_ms)
+  redis.call('ZADD', q.remembered, 'GT', digits(sent_ms + SEND_KEPT_MS), send_entry(record, key))
 end
 
-local function was_sent_after(q, key, time_ms) return is_remembered(q, send_entry(key), time_ms + SEND_KEPT_MS) end
+local function was_sent_after(q, record, key, time_ms)
+  return is_remembered(q, send_entry(record, key), time_ms + SEND_KEPT_MS)
+end
 
 -- Adds one job. Returns a result code (see add.lua), the id of the job in the queue, and its due time.
 -- `sent_ms` is the time of a direct send, or of the insert of an outbox row.
@@ -48,14 +51,22 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, s
   if remember_ms ~= '0' and is_remembered(q, 'i' .. id, now_ms) then return 'K', id end
   -- The result key is passed after a lost reply, because the job may have run and finished since.
   if result and redis.call('EXISTS', result) == 1 then return 'K', id end
+  local exists = redis.call('HEXISTS', q.bodies, id) == 1
+  if exists and not result and is_dead(q, id) then return 'X', id end
   if window ~= '-' then
+    key, record = key_of_task(q, record, key, now_ms)
     local code, holder = key_conflict(q, id, key, now_ms)
+    -- The running job may have read its data already, so this one takes over the key and waits for its end.
+    if code == 'R' and not exists and follows(record) then
+      redis.call('HSETNX', q.unique, '~' .. key, holder)
+      code = nil
+    end
     local is_retrying = (code == 'K' or code == 'R') and is_replaceable(q, holder)
     -- A debounced send, a scheduled run and a key that is held only while pending ask for new work.
     local asks_for_new_work = mode == 'm' or q.adds_scheduled_runs or window == 'p'
     if is_retrying and not asks_for_new_work and absorb_duplicate(q, holder, record, due_ms) then
       return code, holder
-    elseif is_retrying and code == 'K' and redis.call('HEXISTS', q.bodies, id) == 0 then
+    elseif is_retrying and code == 'K' and not exists then
       local old = redis.call('HGET', q.bodies, holder)
       take_out(q, holder, old, now_ms)
       replace_job(q, holder, old, id, now_ms)
@@ -67,17 +78,17 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, s
       put_last(q, holder, record, priority, due_ms, now_ms)
       redis.call('HSET', q.bodies, holder, record)
       log_event(q, 'A', holder, now_ms, digits(due_ms))
-      remember_send(q, key, sent_ms or now_ms)
+      remember_send(q, record, key, sent_ms or now_ms)
       return 'M', holder, due_ms
     end
     if code then return code, holder end
   end
-  if redis.call('HEXISTS', q.bodies, id) == 1 then return 'K', id end
+  if exists then return 'K', id end
   -- Write the sorted set first. It can fail with WRONGTYPE, and an error does not roll back a script.
   put_last(q, id, record, priority, due_ms, now_ms)
   redis.call('HSET', q.bodies, id, record)
   if window ~= '-' then redis.call('HSET', q.unique, key, id) end
-  if window ~= '-' and mode == 'm' then remember_send(q, key, sent_ms or now_ms) end
+  if window ~= '-' and mode == 'm' then remember_send(q, record, key, sent_ms or now_ms) end
   if remember_ms ~= '0' then
     local until_text = digits(now_ms + tonumber(remember_ms))
     redis.call('ZADD', q.remembered, until_text, 'i' .. id)

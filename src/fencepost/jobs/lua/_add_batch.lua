@@ -20,7 +20,7 @@ local function add_batch(q, args, from, count, when, now_ms, codes, existing_ids
   for n = 1, count do
     local id = ids[n]
     if existing[n] or new[id] then
-      codes[#codes + 1], existing_ids[#existing_ids + 1] = 'K', id
+      codes[#codes + 1], existing_ids[#existing_ids + 1] = is_dead(q, id) and 'X' or 'K', id
     else
       codes[#codes + 1], new[id] = 'C', true
       rows[#rows + 1], rows[#rows + 2] = id, args[from + 2 * n - 1]

@@ -1,4 +1,4 @@
--- A debounced job runs only after its predecessor has ended, including all retries. In the unique hash, the
+-- A job with the limit 'd' runs only after its predecessor has ended, including all retries. In the unique hash, the
 -- field '~key' holds the id of the job that has started. If a successor was postponed, its id and new due
 -- time follow, and '~~key' holds its original due time, from which its expiry counts.
 local RECHECK_MS = 20000
@@ -10,7 +10,7 @@ local function has_ended(q, id, key)
   return current_key ~= key or redis.call('ZSCORE', q.dead, id)
 end
 
--- Returns the original due time of a debounced job that may start, and postpones it otherwise. The end of the
+-- Returns the original due time of a job that may start, and postpones it otherwise. The end of the
 -- predecessor makes it due again. The delay matters only if that step is missed.
 local function follow_predecessor(q, id, record, due_ms, now_ms)
   local _, priority, _, _, key = parse_header(record)
@@ -30,7 +30,7 @@ local function follow_predecessor(q, id, record, due_ms, now_ms)
   return due_ms
 end
 
--- If a debounced job has ended, makes its postponed successor due.
+-- If a job has ended, makes its postponed successor due.
 local function release_successor(q, id, key, now_ms)
   local started, successor, due_ms = (redis.call('HGET', q.unique, '~' .. key) or ''):match('^(%S+) ?(%S*) ?(%d*)$')
   if started ~= id or not has_ended(q, id, key) then return end

@@ -1,11 +1,14 @@
+-- needs: task_key
 -- Releases a job's unique key. The window is 'p' (held while pending), 'r' (held until the job ends), or
 -- the milliseconds for which the key stays blocked after the end.
 local function release_key(q, id, window, key, now_ms)
   if window == '-' then return end
   if redis.call('HGET', q.unique, key) == id then redis.call('HDEL', q.unique, key) end
   if window ~= 'p' and window ~= 'r' then
-    local until_text = digits(now_ms + tonumber(window))
-    redis.call('ZADD', q.remembered, until_text, 'k' .. key)
+    local until_ms, scoped = now_ms + tonumber(window), scoped_key(redis.call('HGET', q.bodies, id), key)
+    redis.call('ZADD', q.remembered, digits(until_ms), 'k' .. scoped)
+    -- 1.5.0 reads only the plain form. The half millisecond shows that this entry blocks no other task.
+    if key ~= scoped then redis.call('ZADD', q.remembered, exact(until_ms + 0.5), 'k' .. key) end
   end
 end
 

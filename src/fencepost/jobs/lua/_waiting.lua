@@ -6,6 +6,9 @@ local function limits_of(record)
   return record:byte(3) == LEADING_ZERO and record:sub(-600):match('\n([^\n]+)$') or nil
 end
 
+-- Returns whether a job waits for the end of the previous job of its key; see _debounce.lua.
+local function follows(record) return (limits_of(record) or ''):sub(1, 1) == 'd' end
+
 -- Returns the name of a job's group, or nil if the job has neither a concurrency nor a rate limit.
 local function group_of(record, priority)
   local limits = limits_of(record)

@@ -3,7 +3,8 @@
 -- ARGV   poll_ms, history_size, runs…
 -- needs: keys, clock, record, position, history, add, add_batch
 -- ->     codes id…    One code per job: C created, K duplicate kept, M debounced job moved, R a job with
---        the key is running, L a job with the key ended recently. Each code but C adds the existing id.
+--        the key is running, L a job with the key ended recently, X a dead job has the id.
+--        Each code but C adds the existing id.
 --        A run in ARGV is count, when, mode, remember_ms, then id and record of jobs with one header.
 --        The mode is k to keep a duplicate, or m to move it. The latest possible time of the send may follow the m.
 local poll_ms, history_size = tonumber(ARGV[1]), tonumber(ARGV[2])

@@ -31,7 +31,7 @@ redis.call('HDEL', q.bodies, id)
 redis.call('HDEL', q.counts, id)
 local _, _, _, window, key, keep_ms = parse_header(record)
 if redis.call('HGET', q.unique, key) == id then redis.call('HDEL', q.unique, key) end
-if window == 'p' then release_successor(q, id, key, now_ms) end
+if window ~= '-' then release_successor(q, id, key, now_ms) end
 store_result(q, id, result, keep_ms, 'C', '')
 if runs then log_attempt(q, 'C', id, now_ms, runs, record) else log_event(q, 'C', id, now_ms, '0') end
 return {runs and 'STOPPED' or 'CANCELLED'}

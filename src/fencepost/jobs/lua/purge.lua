@@ -23,7 +23,7 @@ for i = 1, #page[2], 2 do
     redis.call('HDEL', q.counts, id)
     local _, _, _, window, key = parse_header(record)
     if redis.call('HGET', q.unique, key) == id then redis.call('HDEL', q.unique, key) end
-    if window == 'p' then release_successor(q, id, key, now_ms) end
+    if window ~= '-' then release_successor(q, id, key, now_ms) end
     deleted[#deleted + 1] = id
   end
 end

@@ -1,7 +1,7 @@
 -- replay: requeue dead-lettered jobs and reset their failure counts.
 -- KEYS   JobKeys.all…
 -- ARGV   jobs…
--- needs: keys, clock, record, position, history, dead_set
+-- needs: keys, clock, record, position, history, dead_set, task_key
 -- resend: harmless, jobs that are not dead are skipped
 -- ->     replayed    The number of requeued jobs.
 
@@ -15,7 +15,11 @@ for i = 1, #ARGV do
     redis.call('HDEL', q.counts, id)
     local record = redis.call('HGET', q.bodies, id) or ''
     local _, priority, _, window, key = parse_header(record)
-    if window ~= '-' then redis.call('HSETNX', q.unique, key, id) end
+    if window ~= '-' then
+      key, record = key_of_task(q, record, key, now_ms)
+      redis.call('HSET', q.bodies, id, record)
+      redis.call('HSETNX', q.unique, key, id)
+    end
     put_last(q, id, record, priority, now_ms, now_ms)
     log_event(q, 'N', id, now_ms, digits(now_ms))
     replayed = replayed + 1

@@ -54,6 +54,8 @@ def add(
     connection = guards.connection_of(where, outbox)
     # With an async driver, waiting would block every request on the event loop.
     message.task.binding.destination.register(wait=not connection.dialect.is_async)
+    if (running := message.repeated_job()) is not None:
+        return running.id
     guards.execute(connection, insert_statement(message, connection.dialect))
     return unescape(message.new.id)
 

@@ -1,26 +1,21 @@
-"""The part of a worker that trims the dead set, recovers orphaned jobs and publishes its fields."""
+"""The part of a worker that trims the dead set, recovers orphaned jobs and publishes its schedules."""
 
 from __future__ import annotations
 
 import contextlib
-import logging
-from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
 from fencepost._core import commands
-from fencepost._core.iterables import batches
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
 from fencepost.jobs import protocol
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.cron import registry
 from fencepost.jobs.logs.log import ThrottledLog
-from fencepost.jobs.task import Task, Tasks
+from fencepost.jobs.task import Tasks
 from fencepost.jobs.worker.idle import CLEANUP_INTERVAL
 
 INTERVAL: Final = 10.0
-FIELDS_TTL: Final = 25.0
-"""Seconds for which a worker counts as live after it has published its fields."""
 DEAD_WARNING: Final = 100
 """Size of the dead set at the first warning. Each doubling causes another one."""
 
@@ -37,13 +32,12 @@ class Maintenance:
         self._cursor = 0
         self._warn_at = DEAD_WARNING
         self._log = ThrottledLog(per_minute=5)
-        self._unreadable_tasks: set[str] = set()
 
     async def step(self) -> float:
         """Do one bounded round, and return the seconds until the next one."""
         unfinished = await self._is_needed() and await self._maintain()
         if self._port.now() >= self._publish_at:
-            await self.publish_fields()
+            self._publish_at = self._port.now() + INTERVAL / 2
             await self.publish_schedules()
         return 0.0 if unfinished else INTERVAL
 
@@ -100,43 +94,3 @@ class Maintenance:
         """Keep this worker's schedules in the operators' list."""
         with contextlib.suppress(FencepostError):  # A full server must still be drained.
             await registry.declare(self._port, self._queue.context, self._tasks.schedules)
-
-    async def publish_fields(self) -> None:
-        """Record that this worker knows the fields of its tasks' arguments."""
-        io, key = self._port, self._queue.context.keys.fields
-        self._publish_at = io.now() + INTERVAL / 2
-        tasks = list(self._tasks.by_name.values())
-        members = [f"{task.name} {field}" for task in tasks for field in self._fields_of(task)]
-        with contextlib.suppress(FencepostError):  # A full server must still be drained.
-            for batch in batches(members, protocol.MAX_BATCH):
-                now_ms = await protocol.server_time_ms(io)
-                until_ms = now_ms + protocol.ms(FIELDS_TTL)
-                rows = [part for member in batch for part in (until_ms, member)]
-                await io.run(commands.raw("ZADD", key, *rows))
-                await io.run(commands.raw("ZREMRANGEBYSCORE", key, "-inf", now_ms))
-
-    def _fields_of(self, task: Task[..., Any]) -> set[str]:
-        """Return the fields that a task declares. A faulty annotation must not stop other tasks."""
-        try:
-            return task.converter.fields
-        except Exception as error:  # A model may raise anything when it is first inspected.
-            if task.name not in self._unreadable_tasks:
-                self._unreadable_tasks.add(task.name)
-                message = "cannot read the annotations of task %s, so its jobs may fail"
-                self._log.write(logging.WARNING, message, task.name, error=error, topic=task.name)
-            return set()
-
-    async def known_elsewhere(self, task: Task[..., Any], fields: Iterable[str]) -> bool:
-        """Return whether another live worker may declare one of the fields for a task."""
-        # The bare name finds a field of a class that was renamed.
-        names = {name for field in fields for name in (field, field.rpartition(".")[2])}
-        members = [f"{task.name} {name}" for name in names - self._fields_of(task)]
-        key, io = self._queue.context.keys.fields, self._port
-        try:
-            for batch in batches(members, protocol.MAX_BATCH):
-                scores = await io.run(commands.read("ZMSCORE", key, *batch))
-                if any(float(score or 0) > io.server_ms() for score in scores):
-                    return True
-        except FencepostError:
-            return True
-        return False

@@ -32,8 +32,11 @@ _RECENT_ATTEMPTS: Final = 3
 _RECORD: Final = script((files(__package__) / "lua" / "record.lua").read_text("utf-8"))
 
 
-class TaskCall(msgspec.Struct):
-    """An enqueued task. ``arguments`` is ``[args, kwargs]`` as JSON, and times are Unix times."""
+class TaskCall(msgspec.Struct, omit_defaults=True):
+    """An enqueued task. ``arguments`` is ``[args, kwargs]`` as JSON, and times are Unix times.
+
+    ``duplicate_of`` is the id of the task that was queued with its key when its transaction committed.
+    """
 
     path: str
     arguments: str
@@ -42,6 +45,7 @@ class TaskCall(msgspec.Struct):
     priority: int
     enqueued_at: float
     run_after: float | None
+    duplicate_of: str = ""
 
     def task(self) -> Any:
         """Import the task. A job can run only a function that was declared as one."""
