@@ -3,10 +3,10 @@
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Session
 
 from fencepost import AsyncClient
-from fencepost.likes import AsyncSqlLikes, LikeStatus
+from fencepost.likes import AsyncSqlLikes, LikeStatus, SqlLikes
 from fencepost.likes.following import writes
 from fencepost.likes.sql.mapping.counts import Counts
 from integrations.own_view import OPTIONS, POSTS, Site
@@ -107,9 +107,38 @@ def test_pruning_keeps_the_totals_but_a_deleted_user_lowers_them(site, client):
     assert counts(site, likes) == [501, 501]
 
 
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_likes_that_refer_to_a_subclass_do_not_block_its_deletion(client, database_url):
+    class Base(DeclarativeBase): ...
+
+    class Content(Base):
+        __tablename__ = "content"
+        id = sa.Column(sa.Integer, primary_key=True)
+
+    class Video(Content):
+        __tablename__ = "video"
+        id = sa.Column(sa.ForeignKey(Content.id), primary_key=True)
+
+    columns = sa.Column("item", sa.ForeignKey("video.id")), sa.Column("user_id", sa.Integer)
+    rows = sa.Table("stars", Base.metadata, *columns)
+    engine = sa.create_engine(database_url, poolclass=sa.NullPool)
+    Base.metadata.create_all(engine)
+    item = Content.__table__.c.id
+    store = SqlLikes(engine, item=item, count=None, likes=rows, like_item="item", liked_at=None)
+    store.create_tables()
+    likes = client.likes("videos", store=store, **OPTIONS)
+    with Session(engine) as session:
+        session.add(video := Video(id=1))
+        session.commit()
+        likes.like(1, 7)
+        session.delete(video)
+        session.commit()
+    assert likes.status_many([1]) == {}
+
+
 def test_failure_to_move_a_count_rolls_the_edit_back(site, client, monkeypatch):
     likes = attach(client, site)
-    monkeypatch.setattr(Counts, "add", lambda *_: 1 / 0)
+    monkeypatch.setattr(Counts, "write", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         site.click(1, 1, liked=False)
     with site.engine.begin():

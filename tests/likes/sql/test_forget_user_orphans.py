@@ -1,8 +1,9 @@
-"""``forget_user()`` reports the like rows that it cannot remove."""
+"""``forget_user()`` also removes the likes of deleted items."""
 
 import pytest
 import sqlalchemy as sa
 
+from fencepost import Refused
 from fencepost.likes import SqlLikes
 
 metadata = sa.MetaData()
@@ -25,10 +26,10 @@ TABLES = {
 
 
 class OwnLists(SqlLikes):
-    """A custom store, which can only list a user's likes."""
+    """A custom store, which deletes in its own way."""
 
-    def liked_by(self, *args):
-        return super().liked_by(*args)
+    def remove_item(self, *args):
+        return super().remove_item(*args)
 
 
 @pytest.fixture
@@ -39,13 +40,8 @@ def engine(database_url):
     return engine
 
 
-async def test_warning_counts_the_rows_of_missing_items(open_likes, engine, caplog, monkeypatch):
-    def warnings():
-        found = [text for text in caplog.messages if "forget_user()" in text]
-        caplog.clear()
-        return found
-
-    # Post 2 is deleted while it is cached. Post 3 went earlier, and a NULL is all that is left of 4.
+async def test_rows_of_missing_items_are_deleted(open_likes, engine):
+    # Post 2 is deleted while it is cached. Post 3 went earlier, and a NULL may be another kind of item.
     pairs = [(1, 7), (1, 8), (2, 8), (3, 8), (3, 8), (None, 8), (3, 9)]
     with engine.begin() as db:
         db.execute(posts.insert(), [{"id": 1}, {"id": 2}])
@@ -57,14 +53,24 @@ async def test_warning_counts_the_rows_of_missing_items(open_likes, engine, capl
         db.execute(posts.delete().filter_by(id=2))
 
     assert await likes.forget_user(7) == 1
-    assert warnings() == []
     await likes.forget_user(8)
-    (warning,) = warnings()
-    assert "'posts': forget_user() left 4 of the user's rows" in warning
+    with pytest.raises(Refused, match="on item 3"):
+        await open_likes(OwnLists(engine, **TABLES)).forget_user(9)
     with engine.connect() as db:
-        assert sorted(db.scalars(sa.select(stars.c.user_id))) == [7, 8, 8, 8, 8, 9]
+        left = db.execute(sa.select(stars.c.target, stars.c.user_id).order_by("user_id")).all()
+    assert left == [(3, 7), (None, 8), (3, 9)]
 
-    monkeypatch.setattr("fencepost.likes.protocol.users._PAGE_SIZE", 1)
-    assert await open_likes(OwnLists(engine, **TABLES)).forget_user(8) == 0
-    (warning,) = warnings()
-    assert "left 2 of" in warning
+
+async def test_row_whose_item_was_set_to_null_is_deleted(open_likes, engine):
+    tables = sa.MetaData()
+    items = posts.to_metadata(tables)
+    keys = [sa.Column(name, sa.ForeignKey(items.c.id, ondelete="SET NULL")) for name in "ab"]
+    kudos = sa.Table("kudos", tables, *keys, sa.Column("user_id", sa.Integer))
+    kudos.create(engine)
+    with engine.begin() as db:
+        db.execute(items.insert().values(id=1))
+        db.execute(kudos.insert(), [{"b": other, "user_id": 7} for other in (None, 1)])
+    store = SqlLikes(engine, item=items.c.id, count=None, likes=kudos, like_item="a", liked_at=None)
+    await open_likes(store).forget_user(7)
+    with engine.connect() as db:
+        assert db.execute(kudos.select()).all() == [(None, 1, 7)]

@@ -10,10 +10,10 @@ import re
 import threading
 from collections.abc import Callable, Iterable
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from sqlalchemy import Column, Connection, Table, text
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy import Column, Connection, Engine, Table, text
+from sqlalchemy.exc import NoReferenceError, SQLAlchemyError
 
 from fencepost._core.aio import run_to_end
 from fencepost._core.port import Port, run_sync
@@ -66,9 +66,9 @@ class Follower:
         self.engine = engine
         self.name = engine.shards.name
         self.given_user = user
-        self._store: Any = engine.shards.store
-        self.tables: LikeTables = self._store._tables  # noqa: SLF001
-        self._sql = getattr(self._store.engine, "sync_engine", self._store.engine)
+        self._store = store = cast("Any", engine.shards.store)
+        self.tables = cast("LikeTables", engine.shards.adapter.tables)
+        self._sql: Engine = getattr(store.engine, "sync_engine", None) or store.engine
         self._is_own = {} if bind is None else {database_of(bind): True}
 
     @cached_property
@@ -77,9 +77,16 @@ class Follower:
         return self.tables.user if self.given_user is None else self.given_user
 
     @cached_property
+    def items(self) -> list[Column[Any]]:
+        """The id columns of the items. Likes may refer to that of a subclass's own table."""
+        with contextlib.suppress(NoReferenceError):
+            return [self.tables.item, *(key.column for key in self.tables.like_item.foreign_keys)]
+        return [self.tables.item]
+
+    @cached_property
     def cascades(self) -> Cascades:
         """The foreign keys through which the database deletes items and users."""
-        return Cascades([each for each in (self.tables.item, self.user) if each is not None])
+        return Cascades([each for each in (*self.items, self.user) if each is not None])
 
     @cached_property
     def search(self) -> Callable[[str], object]:

@@ -19,7 +19,7 @@ from sqlalchemy import Connection, select
 from fencepost._transactions import Step, Transaction
 from fencepost._transactions.sqlalchemy import of_connection
 from fencepost.likes.following.followers import Follower
-from fencepost.likes.sql.mapping.lookup import rows_in
+from fencepost.likes.sql.mapping.lookup import ids_in
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.store import Id
 from fencepost.sql.connections import events
@@ -136,7 +136,7 @@ class Ledger:
                 now = lock_items(connection, tables, deltas.keys() - counted)
                 # A trigger, or SQL text, has written the others.
                 if moved := {item: deltas[item] for item in now if now[item] == before.get(item)}:
-                    tables.counts.add(connection, moved)
+                    tables.counts.write(connection, tables.counts.moved(now, moved))
 
     def update_caches(self, *, committed: bool) -> None:
         """Update Redis. Unless the rows are certainly gone, their pending likes must stay."""
@@ -164,10 +164,10 @@ def ledger_of(connection: Connection) -> Ledger:
 
 def lock_items(connection: Connection, tables: LikeTables, items: Iterable[Id]) -> dict[Id, Any]:
     """Keep flushes away from the items that exist, and return their counts."""
-    counts = tables.counts
-    item, *columns = [tables.item] if counts is None else [counts.item, *counts.columns]
-    query = select(item, *columns).order_by(item).with_for_update(key_share=True)
-    return {key: numbers for key, *numbers in rows_in(connection, query, item, sorted(items))}
+    if tables.counts is not None:
+        return dict(tables.counts.read(connection, [*items]))
+    query = select(tables.item).order_by(tables.item).with_for_update(key_share=True)
+    return dict.fromkeys(ids_in(connection, query, tables.item, sorted(items)))
 
 
 def _before_commit(connection: Connection, *_: object) -> None:

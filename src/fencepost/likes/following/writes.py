@@ -117,14 +117,14 @@ class _Work:
         entry = self._ledger.add(self._connection, self._follower)
         self._lock_database()
         values = [write.named(key.name) for key in keys]
-        if any(map(is_incomplete, values)):
+        if not write.is_flush or any(map(is_incomplete, values)):
             values = write.queried([key.name for key in keys])
         if any(map(is_incomplete, values)):
             entry.changed.add(None)
             return
         direct = {key: set(each) - {None} for key, each in zip(keys, values, strict=True)}
         reached = self._follower.cascades.follow(self._connection, direct)
-        own_items = self._items(direct.get(tables.item, ()))
+        own_items = self._items(v for key in self._follower.items for v in direct.get(key, ()))
         own_users = set() if user is None else direct.get(user, set())
         items = own_items | reached[tables.item]
         users = set() if user is None else own_users | reached[user]
@@ -147,8 +147,7 @@ class _Work:
         yield
         # A row can survive, as when a trigger moves it or the database ignores the foreign key.
         gone = items - self._existing(tables.item, items)
-        users = {*map(str, users)} - {*map(str, self._existing(user, users))}
-        self._remove_users(entry, users, liked, without=gone)
+        self._remove_users(entry, users - self._existing(user, users), liked, without=gone)
         self._remove_items(entry, gone)  # The hook may read each item that it is given.
 
     def _remove_items(self, entry: Entry, items: set[Id]) -> list[Like]:
@@ -229,7 +228,7 @@ class _Work:
         if column is None:
             return set()
         query = select(column).order_by(column).with_for_update()
-        return {*ids_in(self._connection, query, column, sorted(ids, key=str))}
+        return {*ids_in(self._connection, query, column, sorted(ids))}
 
     def _lock(self, entry: Entry, items: set[Id]) -> None:
         entry.stored |= lock_items(self._connection, self._tables, items - entry.stored.keys())

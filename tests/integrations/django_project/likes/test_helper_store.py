@@ -180,13 +180,13 @@ def test_custom_id_field_does_not_hide_an_item(monkeypatch):
 
 
 @on_sqlite
-def test_forget_user_warns_of_uncommitted_rows(site, caplog):
+def test_forget_user_removes_the_likes_of_deleted_items(site):
     with in_a_test_case():
         [ann] = site.people(1)
         kind = apps.get_model("contenttypes.ContentType").objects.get_for_model(site.Story)
         site.Favorite.objects.create(user_id=ann, content_type=kind, object_id="404")
         assert get_likes("stories").forget_user(ann) == 0
-    assert sum("forget_user() left 1 of" in text for text in caplog.messages) == 1
+        assert not site.Favorite.objects.exists()
 
 
 @pytest.mark.parametrize(

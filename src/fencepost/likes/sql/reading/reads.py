@@ -262,11 +262,6 @@ class Reads:
             query = query.where(tables.item.not_in(without))
         return connection.scalar(query) or 0
 
-    def count_rows_of(self, connection: Connection, user: Id) -> int:
-        tables = self._tables
-        query = select(func.count()).select_from(tables.likes).where(tables.is_like)
-        return connection.scalar(query.where(equals(connection, tables.like_user, user))) or 0
-
     def existing(self, connection: Connection, items: Sequence[Id]) -> list[Id]:
         tables = self._tables
         return ids_in(connection, select(tables.item), tables.item, items)
