@@ -119,6 +119,9 @@ class QueueModel(RuleBasedStateMachine):
                 moves=moves,
             )
         )
+        if id in self.jobs and self.jobs[id].state == "dead":
+            assert (verdict, stored_id) == ("dead", id)
+            return
         holder = self.holders.get(key, id) if window != "-" else id
         asks_for_new_work = moves or window == "p"  # Otherwise it is a duplicate of the same call.
         if holder != id and asks_for_new_work and id not in self.jobs:
