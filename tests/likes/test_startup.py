@@ -113,11 +113,11 @@ def starts(server_url, caplog):
         try:
             if url.get_dialect().is_async:
                 store = AsyncSqlLikes(create_async_engine(url, poolclass=sa.NullPool), **TABLES)
-                async with AsyncClient.from_url(server_url, namespace=namespace, timeout=30) as aio:
+                async with AsyncClient.from_url(server_url, **settings) as aio:
                     await aio.likes(name, store=store).check(on_down="log")
             else:
                 store = SqlLikes(sa.create_engine(url, poolclass=sa.NullPool), **TABLES)
-                with Client.from_url(server_url, namespace=namespace, timeout=30) as own:
+                with Client.from_url(server_url, **settings) as own:
                     await asyncio.to_thread(own.likes(name, store=store).check, on_down="log")
         except Unavailable:
             return False
