@@ -46,6 +46,3 @@ def _collision(shards: ShardSet) -> str | None:
                 "drain() both, and keep only one, or replace them with a reaction cache under a new name"
             )
     return None
-
-
-warn = register

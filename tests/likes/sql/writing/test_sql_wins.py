@@ -7,7 +7,7 @@ import zoneinfo
 import pytest
 import sqlalchemy as sa
 
-from fencepost import Client
+from fencepost import Client, Refused
 from fencepost._core.port import run_sync
 from fencepost.journal.stalls import read_stalls
 from fencepost.likes import SqlLikes
@@ -96,6 +96,19 @@ def test_trigger_does_not_double_the_count_of_a_kind(site, monkeypatch, control)
         )
     votes.react(1, 7, 1, durability="committed")
     assert site.run("SELECT total FROM posts WHERE id = 1") == [2 if control else 1]
+
+
+@on_postgres
+def test_trigger_that_moves_the_count_at_the_commit_is_refused(site):
+    likes = site.create()
+    site.count_by_trigger()
+    likes.check()
+    site.run(
+        "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON hearts INITIALLY DEFERRED "
+        "FOR EACH ROW EXECUTE FUNCTION fNEW()"
+    )
+    with pytest.raises(Refused, match="the deferred trigger late sets total"):
+        likes.check()
 
 
 @on_postgres

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
@@ -14,6 +15,7 @@ from fencepost.errors import Refused
 from fencepost.likes.sql.checks import collations, row_security
 from fencepost.likes.sql.checks.drift import Drift, find_drift
 from fencepost.likes.sql.mapping.charsets import unsendable
+from fencepost.likes.sql.mapping.effects import qualified_name
 from fencepost.likes.sql.mapping.ids import holds_uuids
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.tables import LikeTables
@@ -37,6 +39,10 @@ _STORAGE_ENGINE = text(
     "SELECT engine FROM information_schema.tables JOIN information_schema.engines USING (engine) "
     "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :table "
     "AND transactions = 'NO'"
+)
+_DEFERRED_TRIGGERS: Final = text(
+    "SELECT CAST(tgname AS text), prosrc FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid "
+    "WHERE tgrelid = to_regclass(:table) AND tginitdeferred AND NOT tgisinternal"
 )
 
 
@@ -77,10 +83,12 @@ def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list
 
 
 def require_right_answers(connection: Connection, tables: LikeTables) -> None:
-    """Raise ``Refused`` if the store would miss rows, or accept kinds that it cannot save."""
+    """Raise ``Refused`` if the store would miss rows, count twice, or accept kinds that it cannot save."""
     faults = [*row_security.examine(connection, tables)]
     if tables.kinds is not None:
         faults += _run(connection, tables, _KINDS)
+    if tables.counts is not None and connection.dialect.name == "postgresql":
+        faults += _run(connection, tables, [_examine_deferred_triggers])
     if faults:
         raise Refused(faults[0])
 
@@ -140,6 +148,21 @@ def _run(
     except controls.TransactionLost as lost:
         raise lost.error from None
     return findings
+
+
+def _examine_deferred_triggers(connection: Connection, tables: LikeTables) -> Iterator[str]:
+    """Find a trigger that moves a count at the commit, after the flush has set it."""
+    found = connection.execute(
+        _DEFERRED_TRIGGERS, {"table": qualified_name(connection, tables.likes)}
+    )
+    for name, source in found.all():
+        for column in tables.counts.columns if tables.counts else ():
+            if re.search(rf'\b{re.escape(column.name)}"?\s*=', source, re.IGNORECASE):
+                yield (
+                    f"the deferred trigger {name} sets {column.name} after a flush has, so likes would "
+                    "count twice; remove that column from the store's options, or make the trigger "
+                    "INITIALLY IMMEDIATE"
+                )
 
 
 def _read_keys(connection: Connection, tables: LikeTables) -> Iterable[str]:
