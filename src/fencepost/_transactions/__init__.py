@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from concurrent import futures
@@ -27,6 +28,14 @@ __all__ = ["Step", "Transaction", "Watch", "around", "of_caller", "run_on", "tra
 _LOOP_WAIT: Final = 1.0
 _has_watch: Final = methodcaller("watch")
 _loaded: Any = None
+
+
+class _Thread(threading.local):
+    modules = 0
+    """How many modules the process had when this thread last searched for transactions."""
+
+
+_thread: Final = _Thread()
 
 
 def track() -> None:
@@ -78,9 +87,13 @@ class Watch:
     __slots__ = ("__weakref__", "_began", "_io", "_unflushed", "_usage")
 
     def __init__(self, io: Port) -> None:
-        own, passed = around(io)
         self._io = io
-        self._unflushed = {each: each.unflushed() for each in own + passed} if own or passed else {}
+        self._unflushed: dict[Transaction, object] = {}
+        # Each lock has a watch, so search only if a session is open or a hook may be missing.
+        if _thread.modules != len(sys.modules) or (_loaded and _loaded.live):
+            own, passed = around(io)
+            self._unflushed = {each: each.unflushed() for each in own + passed}
+            _thread.modules = len(sys.modules)
         self._began = tick()
         usage = self._usage = Usage()
         usage.watch = weakref.ref(self)
@@ -90,6 +103,8 @@ class Watch:
         """Return those that are still open. From now on, they count as the caller's."""
         usage, began = self._usage, self._began
         usage.is_complete = True
+        if tick() == began + 1 and not (_loaded and _loaded.live):  # Nobody has written.
+            return []
         own, passed = around(self._io)
         if not (own or passed or usage):
             return []

@@ -14,6 +14,7 @@ records which blocks the running code is really inside.
 from __future__ import annotations
 
 import asyncio
+import operator
 import sys
 import threading
 import weakref
@@ -25,8 +26,7 @@ from dataclasses import dataclass
 from types import FrameType, TracebackType
 from typing import Any, Final, Generic, TypeVar
 
-from fencepost._core.port import run_sync
-from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock
+from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock, finish
 from fencepost.lock.lease.scope import Scope, statement_scope, tracked_exit
 
 L = TypeVar("L", bound=Releasable)
@@ -91,7 +91,7 @@ class OpenBlocks(Generic[L]):
         """Record the start of a block."""
         block = _Block(caller, frame, lease, scope)
         self._blocks[block] = True
-        _entered.set((*[ref for ref in _entered.get() if ref()], weakref.ref(block)))
+        _entered.set((*filter(operator.call, _entered.get()), weakref.ref(block)))
 
     def leave(self, caller: object, frame: FrameType | None, name: str) -> L:
         """Record the end of a block and return its lease."""
@@ -189,7 +189,7 @@ class SyncManager(Manager[S]):
         thread, frame, scope = threading.get_ident(), calling_frame(), statement_scope(self)
         lease = self._lease_to_reuse(thread, scope)
         if lease is None:
-            lease = run_sync(self._acquire(scope=scope))
+            lease = finish(self._acquire(scope=scope))
             try:
                 lease._enter()
             except BaseException:

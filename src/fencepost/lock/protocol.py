@@ -289,7 +289,7 @@ def drift(ttl: float) -> float:
 
 def ms(seconds: float) -> int:
     """Convert seconds to a positive integer number of milliseconds."""
-    return max(int(seconds * 1000), 1)
+    return int(seconds * 1000) if seconds >= 0.001 else 1
 
 
 _WAITER_TTL_MS: Final = ms(WAITER_TTL)
