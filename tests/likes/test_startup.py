@@ -1,6 +1,7 @@
 """What a process finds out about a like cache when it starts."""
 
 import asyncio
+import gc
 import socket
 import uuid
 from contextlib import nullcontext
@@ -80,6 +81,9 @@ def test_second_of_two_colliding_caches_takes_no_likes(client, engine, more, sec
     with refused_if(collides):
         ups.check()
     assert ups.drain(10) == downs.drain(10) == 0
+    del ups
+    gc.collect()
+    downs.like(1, 8)
 
 
 def refused_if(collides):

@@ -7,18 +7,18 @@ Only ``check()`` and new changes are refused, so that both can still save what t
 from __future__ import annotations
 
 from typing import Final
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary
 
 from fencepost.errors import Refused
 from fencepost.likes.engine.shards import ShardSet
 
-_caches: Final[WeakValueDictionary[tuple[str, str], ShardSet]] = WeakValueDictionary()
+_caches: Final[WeakKeyDictionary[object, ShardSet]] = WeakKeyDictionary()
 
 
-def register(shards: ShardSet) -> None:
-    """Remember a like cache, and note whether it collides with an earlier one."""
+def register(cache: object, shards: ShardSet) -> None:
+    """Remember a like cache while the program has it, and note whether it collides with an earlier one."""
     if shards.adapter.owned_rows is not None:
-        _caches[shards.namespace, shards.name] = shards
+        _caches[cache] = shards
         shards.may_collide = _collision(shards) is not None
 
 
@@ -33,8 +33,8 @@ def refuse(shards: ShardSet) -> None:
 def _collision(shards: ShardSet) -> str | None:
     if (own := shards.adapter.owned_rows) is None:
         return None
-    for reference in _caches.valuerefs():  # This is a copy, so other threads can add entries.
-        other = reference()
+    for reference in _caches.keyrefs():  # This is a copy, so other threads can add entries.
+        other = None if (cache := reference()) is None else _caches.get(cache)
         if other is None or other.namespace != shards.namespace or other.name == shards.name:
             continue
         rows = other.adapter.owned_rows
