@@ -41,14 +41,12 @@ def _sqlalchemy(
         client = Client.from_url(url)
         assert client.cache("prices").get(1, lambda: 7) == 7
     if with_cache and with_likes:
-        from fencepost.integrations.sqlalchemy import track_deletions
         from fencepost.likes import SqlLikes
 
         store = SqlLikes(engine, item=Product.id, likes=Like, count=None, liked_at=None)
         store.create_tables()
         likes = client.likes("products", store=store)
         _like_caches.append(likes)
-        track_deletions(likes)
         assert likes.like(1, 7).count == 1
 
     def request() -> list[int]:

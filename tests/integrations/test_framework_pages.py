@@ -113,9 +113,9 @@ class Site:
         self.substitute(name, r"(async )?def like\(.*?    return .*?\n", view + imports + "\n")
 
     def forget_invalidation(self):
-        self.replace(
-            self.setup_file, "import track_changes", "import track_deletions as track_changes"
-        )
+        unfollowed = "import fencepost.likes.base\nfencepost.likes.base.follow_writes = id\n"
+        path = self.folder / self.setup_file
+        path.write_text(unfollowed + path.read_text())
 
     def use_plain_check(self):
         self.replace(self.entry_point, 'check(on_down="log")', "check()")
@@ -187,8 +187,7 @@ class FlaskSite(Site):
 
     def use_own_view(self):
         setup = textwrap.indent(self.fragment("Your own setup"), "    ")
-        self.substitute("blog/__init__.py", r"    with app.app_context.*\(app.likes\)\n", setup)
-        self.replace("blog/__init__.py", "track_deletions", "track_changes")
+        self.substitute("blog/__init__.py", r"    with app.app_context.*keep_warm=True\)\n", setup)
         self.replace_view("blog/views.py", "from .models import PostLike")
 
     def headers(self, user):
@@ -218,7 +217,6 @@ class FastApiSite(Site):
 
     def use_own_view(self):
         self.substitute("blog.py", r"store = .*", self.fragment("Your own setup"))
-        self.replace("blog.py", "track_deletions", "track_changes")
         self.replace_view("main.py", "from blog import PostLike, func")
 
     def headers(self, user):

@@ -15,7 +15,7 @@ LONG_AGO = datetime(2020, 1, 1, microsecond=1)
 def databases(request, tmp_path_factory):
     """A function that returns the "sqlite", "postgres" or "mariadb" database of a like table.
 
-    A module's tests share it. Tables do not, because ``track_deletions`` lasts for the process.
+    A module's tests share it. Tables do not, because a like cache follows their writes.
     """
     opened = {}
 

@@ -15,7 +15,7 @@ from django.core.management import call_command
 from django.db import connection
 
 from fencepost.integrations.django.likes import get_likes, get_reactions
-from fencepost.integrations.sqlalchemy import _changes, track_deletions
+from fencepost.integrations.sqlalchemy import track_deletions
 from fencepost.likes import SqlLikes
 from integrations.django_project.merging.site import (
     LONG_AGO,
@@ -308,7 +308,7 @@ def test_merges_keep_the_votes_that_have_no_rows(site):
 
 @on_sqlite
 @with_both_orms
-def test_account_merge_commits_batches_and_gives_no_advice(site, monkeypatch, caplog):
+def test_account_merge_commits_batches(site, monkeypatch):
     posts = range(1, 503)
     rows = [{"post_id": post, "user_id": "old"} for post in posts]
     twins = [{"post_id": post, "user_id": "new"} for post in (1, 502)]
@@ -317,7 +317,6 @@ def test_account_merge_commits_batches_and_gives_no_advice(site, monkeypatch, ca
         db.execute(sa.insert(Like).values(liked_at=LONG_AGO), rows + twins)
     if site.orm == "sqlalchemy":
         track_deletions(site.likes)
-        _changes._warn_about_user.cache_clear()
     monkeypatch.setattr(site.recipes, "update_totals", Mock(side_effect=[None, Crash, None]))
     with pytest.raises(Crash):
         site.recipes.merge("user", "old", "new")
@@ -326,7 +325,6 @@ def test_account_merge_commits_batches_and_gives_no_advice(site, monkeypatch, ca
     assert [*map(site.likes.count_liked_by, ("old", "new"))] == [0, 502]
     changed = sa.select(Post.id, Post.like_count).where(Post.like_count != 9)
     assert site.read(changed) == [(1, 8), (502, 8)]
-    assert "call forget_user()" not in caplog.text
 
 
 @on_sqlite

@@ -470,13 +470,13 @@ def test_rows_outside_where_leave_the_cache_alone(site):
 
 
 @on_sqlite
-def test_only_colliding_caches_get_a_warning(site, configure, caplog):
+def test_colliding_caches_are_refused(site, configure):
     downs = {"MODEL": "legacy.Vote", "ITEM": "story", "WHERE": {"value": -1}}
     likes = {**settings.FENCEPOST["LIKES"], "downs": downs}
     configure(FENCEPOST={**settings.FENCEPOST, "LIKES": likes})
     checks.run_checks()
-    [warning] = [text for text in caplog.messages if "the same row" in text]
-    assert "'votes' and 'downs'" in warning
+    with pytest.raises(Refused, match="'votes' and 'downs'"):
+        get_likes("downs").check()
 
 
 @on_every_database
