@@ -129,3 +129,13 @@ def run_sync(protocol: Coroutine[Any, Any, T] | Awaitable[T]) -> T:
         return result
     step.close() if hasattr(step, "close") else None
     raise RuntimeError("a protocol awaited something other than its port")
+
+
+def finish(protocol: Coroutine[Any, Any, T]) -> T:
+    """Do what ``run_sync`` does without its system call, for a protocol that notices a fork itself."""
+    try:
+        protocol.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise RuntimeError("a protocol awaited something other than its port")

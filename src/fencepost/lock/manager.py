@@ -26,7 +26,8 @@ from dataclasses import dataclass
 from types import FrameType, TracebackType
 from typing import Any, Final, Generic, TypeVar
 
-from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock, finish
+from fencepost._core.port import finish
+from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock
 from fencepost.lock.lease.scope import Scope, statement_scope, tracked_exit
 
 L = TypeVar("L", bound=Releasable)

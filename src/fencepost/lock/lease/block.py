@@ -15,27 +15,16 @@ import contextlib
 import math
 import threading
 from abc import abstractmethod
-from collections.abc import Coroutine
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
+from fencepost._core.port import finish
 from fencepost.errors import FencepostError, LeaseLost, Refused
 from fencepost.lock.lease.expiring import TIMER_MARGIN, Expiring
 from fencepost.lock.lease.scope import Scope, statement_scope, tracked_exit
 
-T = TypeVar("T")
 _DELAY_PER_GUARD: Final = 0.000_005
 """Extra timer delay per guard, so that checking thousands of guards cannot saturate the loop."""
-
-
-def finish(step: Coroutine[Any, Any, T]) -> T:
-    """Do what ``run_sync`` does without its system call, for a step that notices a fork itself."""
-    try:
-        step.send(None)
-    except StopIteration as stop:
-        result: T = stop.value
-        return result
-    raise RuntimeError("a protocol awaited something other than its port")
 
 
 class _LoopTimer:
