@@ -1,4 +1,4 @@
-"""Refuses two like caches of this process that can write the same row.
+"""Refuses two like caches of one client that can write the same row.
 
 Each has its own journal and flushes in its own order, so neither sees what the other does to a row.
 Only ``check()`` and new changes are refused, so that both can still save what they have accepted.
@@ -23,7 +23,7 @@ def register(cache: object, shards: ShardSet) -> None:
 
 
 def refuse(shards: ShardSet) -> None:
-    """Raise ``Refused`` if a like cache collides with another one whose client is open."""
+    """Raise ``Refused`` if a like cache collides with another one."""
     message = _collision(shards)
     shards.may_collide = message is not None
     if message is not None:
@@ -35,10 +35,10 @@ def _collision(shards: ShardSet) -> str | None:
         return None
     for reference in _caches.keyrefs():  # This is a copy, so other threads can add entries.
         other = None if (cache := reference()) is None else _caches.get(cache)
-        if other is None or other.namespace != shards.namespace or other.name == shards.name:
+        if other is None or other.client is not shards.client or other.name == shards.name:
             continue
         rows = other.adapter.owned_rows
-        if rows is not None and not other.client.closed and own.collide(rows):
+        if rows is not None and own.collide(rows):
             return (
                 f"the like caches {other.name!r} and {shards.name!r} can write the same row of the "
                 f"table {own.table}, so their counts would be wrong. If a user may have a row in each, "
