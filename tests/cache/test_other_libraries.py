@@ -43,7 +43,7 @@ async def connection(postgres_url):
 
 @with_and_without_view
 async def test_rolled_back_price_is_not_cached(aclient, connection, view):
-    @aclient.cache("prices").cached("price:{product}", session=view)
+    @aclient.cache("prices").cached("price:{product}", session=view, complete_key=not view)
     async def price(connection, product: int) -> int:
         return await connection.fetchval("SELECT price FROM lamp")
 
@@ -61,7 +61,7 @@ async def test_load_leaves_the_connection_of_a_cancelled_request(aclient, connec
     in_use = set()
     left, stays = (Mock(wraps=connection) for _ in range(2))
 
-    @cache.cached("price:{product}", session=view)
+    @cache.cached("price:{product}", session=view, complete_key=not view)
     async def price(connection, product: int) -> int:
         in_use.add(connection)
         try:

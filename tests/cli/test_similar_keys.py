@@ -63,8 +63,9 @@ def test_template_filled_in_by_hand_leads_to_the_escaped_key(client, run):
     def article(slug):
         return 1
 
-    article("my-post")
-    assert suggested(run("explain", "shop", "article:my-post")) == [article.key("my-post")]
+    article("news:local")
+    for text in ("news:local", "article:news:local"):
+        assert suggested(run("explain", "shop", text)) == [article.key("news:local")]
 
 
 def test_invalidate_prints_one_line_per_key_on_stdout(client, server_url, namespace, capsys):

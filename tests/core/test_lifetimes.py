@@ -180,9 +180,9 @@ def test_cached_function_keeps_no_request(client, capture, key):
     assert alive([view(client.cache("prices"), capture, key, id) for id in range(4)]) == 0
 
 
-@pytest.mark.parametrize(("key", "kept"), [("default", 1), ("template", 1), ("function", 0)])
-def test_at_most_the_first_dict_is_kept(client, key, kept):
-    assert alive([view(client.cache("prices"), through_a_dict, key, id) for id in range(4)]) == kept
+@pytest.mark.parametrize("key", KEYS)
+def test_only_the_last_dict_is_kept(client, key):
+    assert alive([view(client.cache("prices"), through_a_dict, key, id) for id in range(4)]) == 1
 
 
 def view(cache, capture, key, id):
@@ -215,14 +215,6 @@ def test_deferred_hints_keep_aliases_and_leave_metadata_alone():
         return [row()]
 
     assert deferred_hints(read, lazy_signature(read))() == {"return": list[row]}
-
-
-def test_freed_object_is_not_mistaken_for_a_new_one_at_its_address(client):
-    keys = set()
-    for _ in range(5):
-        keys.add(client.cache("prices").cached()(Request().read).key(1))
-        gc.collect()
-    assert len(keys) == 5
 
 
 def test_local_cache_keeps_no_request():

@@ -15,7 +15,7 @@ from sqlalchemy.ext.mutable import MutableDict
 from sqlmodel import Field, Relationship, SQLModel
 
 from fencepost._core.serialization import hints
-from fencepost._core.serialization.call_keys import encode_argument
+from fencepost._core.serialization.call_keys import printer
 from fencepost._core.serialization.codec import Codec, Unstorable
 from fencepost.errors import Refused
 from support.values import NOON, describe
@@ -214,7 +214,7 @@ def subclass(base):
     ids=lambda value: type(value).__name__,
 )
 def test_driver_type_is_the_standard_type_in_a_key_but_not_in_a_value(value, standard):
-    assert encode_argument(value) == encode_argument(standard)
+    assert printer(":")(value) == printer(":")(standard)
     if type(value).__name__ == "Driver":
         with pytest.raises(Unstorable, match="a Driver cannot be rebuilt"):
             round_trip(dict[str, Any], {"value": value})

@@ -233,8 +233,8 @@ def as_tenant(name):
 
 @pytest.fixture
 def make_site(configure, own_server):
-    def make(function=None, new_has_it=True, **old):
-        new = {"BACKEND": TRANSITION, "OPTIONS": {"OLD_CACHE": "old"}, **old}
+    def make(function=None, new_has_it=True, options=(), **old):
+        new = {"BACKEND": TRANSITION, "OPTIONS": dict(options, OLD_CACHE="old"), **old}
         old |= {"BACKEND": DJANGO_REDIS, "LOCATION": own_server.unix_url, "KEY_FUNCTION": function}
         new["KEY_FUNCTION"] = function if new_has_it else None
         configure(CACHES={"old": old, "default": new})
@@ -275,7 +275,8 @@ def test_switch_refuses_to_sign_out_the_users_of_other_tenants(make_site, capsys
 
 @pytest.mark.parametrize("function", [None, by_constant, by_schema, by_variable])
 def test_unrelated_keys_neither_stop_a_switch_nor_warn(make_site, capsys, function):
-    old, both = make_site(function)
+    options = {"thread_local_keys": False} if function is by_constant else {}
+    old, both = make_site(function, options=options)
     old.set(SESSION, "ann")
     unrelated = ["celery-task-meta-1", "rq:job:1", "Queue::Mail:sent:1", f"blog:1:{SESSION}"]
     both.source._redis.mset(dict.fromkeys(unrelated, "other"))
