@@ -8,7 +8,7 @@ from decimal import Decimal
 import sqlalchemy as sa
 
 import fencepost
-from compat.calls import DEFAULTS, answer_calls
+from compat.calls import DEFAULTS, IS_OLD, answer_calls
 from fencepost import Client
 from fencepost.jobs import Backoff, outbox
 from fencepost.sql.gate import SqlGate
@@ -17,6 +17,14 @@ from fencepost.sql.gate import SqlGate
 @dataclass
 class Price:
     cents: int
+
+
+@dataclass
+class Cart:
+    lines: dict
+
+
+LINES = {"total": Decimal("1.50"), "ids": (1, 2)}
 
 
 class Site:
@@ -43,6 +51,13 @@ class Site:
         self.cached_price = price
         self.drafts = client.cache("drafts", shards=2)
         self.writer = self.drafts.behind(self._save, gate=self.gate)
+        self.carts = client.cache("carts", type=Cart, shards=1)
+        self.totals = client.cache("totals", beta=0, shards=1)
+        self.saved = []
+        self.writers = [
+            cache.behind(self.saved.extend, gate=None, **({} if IS_OLD else {"auto_flush": False}))
+            for cache in (self.carts, self.totals)
+        ]
         self.queue = client.jobs("mail")
 
         @self.queue.job(name="send", key=str, retries=1, backoff=Backoff(0.001, jitter=0))
@@ -88,6 +103,20 @@ class Site:
 
     def read(self, key):
         return self.drafts.get(key, lambda: None)
+
+    def total(self, source):
+        return repr(self.totals.get("total", lambda: Decimal(source)))
+
+    def write_types(self):
+        for writer, value in zip(self.writers, (Cart(LINES), LINES), strict=True):
+            writer.set("cart", value)
+
+    def read_and_save_types(self):
+        read = [cache.get("cart", lambda: None) for cache in (self.carts, self.totals)]
+        for writer in self.writers:
+            writer.drain(60)
+        assert read == [entry.value for entry in self.saved]
+        return [value in (Cart(LINES), LINES) for value in read]
 
     def drain(self):
         self.writer.drain(60)

@@ -80,6 +80,19 @@ def test_write_behind_saves_the_last_value_of_either_release(pair, database):
     assert dict(database.execute("SELECT * FROM drafts")) == {"a": "first", "b": "second"}
 
 
+def test_write_behind_keeps_types_for_the_other_release(pair, processes):
+    first, second = pair
+    first.write_types()
+    # Without type=, the last release has turned the value into plain data before it stored it.
+    assert second.read_and_save_types() == [True, first is processes.new]
+
+
+def test_last_release_treats_a_value_by_column_as_a_miss(pair, processes):
+    first, second = pair
+    first.total("1.50")
+    assert second.total("2.50") == ("'2.50'" if second is processes.old else "'1.50'")
+
+
 def test_each_job_runs_once_in_the_other_release(pair):
     first, second = pair
     first.send("direct")

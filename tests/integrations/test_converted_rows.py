@@ -332,6 +332,12 @@ def test_row_is_converted_before_it_is_pickled(row, typed):
     assert written(list[Public], [row], typed, format="pickle", secret="s" * 16) == ([ANN], False)
 
 
+def test_edit_of_a_pickled_row_raises(row):
+    copy, _ = written(type(row), row, format="pickle", secret="s" * 16)
+    with pytest.raises(Refused, match=r"User\.name cannot be changed"):
+        copy.name = "Anna"
+
+
 def test_rows_of_queries_are_converted_only_to_a_class(session):
     query = sa.select(PlainUser.__table__)
     cursor = session.connection().connection.cursor()
@@ -501,6 +507,10 @@ async def test_async_session_is_left_alone_and_the_advice_works(
         await session.refresh(row, ["id", "name"])
         await cache.set("1", row)
         assert await cache.get("1", list) == Lenient(id=1, name="Ann")
+        with pytest.raises(Refused, match=r"session\.refresh\(row, \['team'\]\)"):
+            written(WithTeam, row)
+        await session.refresh(row, ["team"])
+        assert written(WithTeam, row)[0].team.title == "Red"
     await engine.dispose()
 
 

@@ -81,7 +81,7 @@ class Site:
             at = datetime(2030, 1, 2, 3, tzinfo=zone)
             for self.value in day, at, Offer(day, at):
                 name = f"{phase} {zone} {type(self.value).__name__}"
-                for function in [self.typed] + [self.plain] * (type(self.value) is not Offer):
+                for function in self.typed, self.plain:
                     self.loads.clear()
                     expect(name, self.value, function(name))
                     expect(name, self.value, function(name))
@@ -91,7 +91,7 @@ class Site:
             self.queue.worker().run(burst=True)
             for pair in zip(sent, self.received, strict=True):
                 expect(f"{phase} job", *pair)
-        assert self.on.key(day) == "on:!date.2030%2D.01%2D.02"
+        assert self.on.key(day) == "on:2030-01-02"
         self.cache.invalidate(self.on.key(day))
         self.loads.clear()
         self.on(day)

@@ -64,7 +64,7 @@ _fold: Final = attrgetter("fold")
 def _factory_name(mapping: Any) -> str | None:
     if (factory := mapping.default_factory) not in (None, *_FACTORIES.values()):
         raise Inexact("the factory of a defaultdict cannot be stored; use a dict")
-    return factory and factory.__name__
+    return None if factory is None else str(factory.__name__)
 
 
 def _zone_key(zone: zoneinfo.ZoneInfo) -> str:
@@ -368,7 +368,7 @@ class _Encoder:
             fields = [name for name in field_names(cls) or () if not name.startswith("__")]
             saved, attributes = orm_rows.split_all(records, fields)
         else:
-            attributes = [*map(vars, records)] if cls.__dictoffset__ else []
+            attributes = [each.__dict__ for each in records] if cls.__dictoffset__ else []
         slots = [self._slot(cls, slot, records) for slot in _slots(cls)]
         return *head, slots, self._attributes(cls, attributes), saved
 

@@ -39,9 +39,9 @@ from fencepost._core.serialization.columns import (
     map_groups,
     positions,
 )
-from fencepost._core.serialization.dates import Standard, replaced_class
+from fencepost._core.serialization.dates import Standard
 from fencepost._core.serialization.hints import field_names
-from fencepost._core.serialization.values import LossLog, to_standard
+from fencepost._core.serialization.values import to_standard
 
 _PARSED_TYPES: Final = (
     *(int, complex, decimal.Decimal, fractions.Fraction, uuid.UUID),
@@ -74,13 +74,9 @@ class ExactFormat:
     Args:
         annotation: The declared type.
         convert: Validates plain data that was written with another schema.
-        losses: Receives the parts that this format changes to equal or default values.
     """
 
-    def __init__(
-        self, annotation: Any, convert: Callable[[Any], Any], losses: LossLog | None = None
-    ) -> None:
-        self.report = losses.report if losses else lambda _: None
+    def __init__(self, annotation: Any, convert: Callable[[Any], Any]) -> None:
         self._classes = Classes(annotation)
         self._convert = convert
         self._schema = self._classes.schema
@@ -145,7 +141,7 @@ class _Encoder:
                 state.update(instances.model_state(row))
         class_name = self._format.name_of(cls)
         try:
-            nodes = self._attributes(cls, attributes)
+            nodes = self.nodes(attributes)
         except TypeError:
             self._raise_for_attribute(cls, attributes)
             raise
@@ -216,8 +212,6 @@ class _Encoder:
         if field_names(kind) is None:
             standard = list(map(to_standard, values))
             if None not in standard:
-                if not (issubclass(kind, uuid.UUID) or replaced_class(kind)):
-                    self._format.report([(values[0], standard[0])])
                 return self.nodes(standard)
         return self._instance_nodes(kind, values)
 
@@ -230,21 +224,8 @@ class _Encoder:
         if instances.container_base(values[0]) and instances.has_hidden_state(values[0]):
             raise TypeError(f"{cls.__name__} cannot be rebuilt")
         contents, attributes = instances.split(cls, values)
-        parts = self.nodes(contents), self._attributes(cls, attributes)
+        parts = self.nodes(contents), self.nodes(attributes)
         return zip(repeat("instance"), repeat(self._format.name_of(cls)), *parts)
-
-    def _attributes(self, cls: Any, attributes: Column) -> Column:
-        """Encode attributes. An excluded field that cannot be stored gets its default."""
-        fields = cls.model_fields if hasattr(cls, "model_validate") else {}
-        for name, field in fields.items():
-            if field.exclude and not field.is_required():
-                for state in attributes:
-                    try:
-                        self.nodes([state.get(name)])
-                    except TypeError:
-                        self._format.report([(state[name], None)])
-                        state[name] = field.get_default(call_default_factory=True)
-        return self.nodes(attributes)
 
 
 class _Decoder:

@@ -170,24 +170,29 @@ def split(row: Any, fields: Collection[str]) -> dict[str, Any]:
     for name, value in vars(row).items():
         if name in links and links[name].uselist:
             attributes[name] = list(collection_adapter(value))
-        elif base := tracked_base(type(value)):
+        elif base := tracked_base(value.__class__):
             attributes[name] = base(value)
         elif not name.startswith(_BOOKKEEPING):
             attributes[name] = value
     return attributes
 
 
-def split_all(rows: list[Any], fields: Collection[str]) -> tuple[list[bool], list[dict[str, Any]]]:
-    """Apply ``split`` to rows of one class. Rows that hold exactly their columns are just copied."""
-    mapper = mapper_of(type(rows[0]))
+def refuse_dynamic(mapper: Any) -> None:
+    """Raise ``Inexact`` if a copy of such a row would give wrong answers instead of raising."""
     if names := [link.key for link in mapper.relationships if link.lazy == "dynamic"]:
         raise Inexact(
             f'the lazy="dynamic" relationship {mapper.class_.__name__}.{names[0]} would look empty '
             'outside a session; use the row\'s id or columns, or declare it as lazy="write_only"'
         )
+
+
+def split_all(rows: list[Any], fields: Collection[str]) -> tuple[list[bool], list[dict[str, Any]]]:
+    """Apply ``split`` to rows of one class. Rows that hold exactly their columns are just copied."""
+    mapper = mapper_of(type(rows[0]))
+    refuse_dynamic(mapper)
     columns = default_columns(mapper)[0]
-    attributes = [*map(dict.copy, map(vars, rows))]
-    states = [*map(dict.pop, attributes, repeat(STATE), repeat(None))]
+    attributes: list[Any] = [row.__dict__.copy() for row in rows]
+    states: list[Any] = [*map(dict.pop, attributes, repeat(STATE), repeat(None))]
     if None in states:
         raise Inexact("a row from model_construct() cannot be rebuilt")
     if not columns.issuperset(fields) or not all(

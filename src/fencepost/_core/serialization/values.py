@@ -8,7 +8,6 @@ import decimal
 import enum
 import functools
 import gc
-import logging
 import marshal
 import operator
 import sys
@@ -19,12 +18,10 @@ from itertools import chain, compress, islice, repeat
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from fencepost._core.load_warnings import warn_after_load
 from fencepost._core.serialization import orm_rows
 from fencepost._core.serialization.columns import Column, is_table, positions
 from fencepost._core.serialization.dates import Standard, replaced_class
 from fencepost._core.serialization.hints import CONTAINERS, declared_types, field_names, field_types
-from fencepost.observe import log
 
 PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
 """The types that msgpack represents directly."""
@@ -122,7 +119,7 @@ def has_few_parts(value: Any) -> bool:
     """Return whether a value is too small to gain from being handled by column."""
     parts = [value]
     for part in parts:
-        contents = getattr(part, "__dict__", part) if field_names(type(part)) else part
+        contents = getattr(part, "__dict__", part) if field_names(part.__class__) else part
         if isinstance(contents, CONTAINERS):
             if len(parts) + len(contents) > _SMALL_VALUE:
                 return False
@@ -280,38 +277,6 @@ def _attribute_values(item: Any) -> Iterable[Any]:
         return getattr(item, "__dict__", {}).values()
     except Exception:  # A proxy may raise anything once its target is gone.
         return ()
-
-
-class LossLog:
-    """Logs one warning for each type that serialization changes.
-
-    Args:
-        subject: Names the values, as in ``"the result of price"``.
-        advice: How the user can declare their type.
-        logger: The feature's logger.
-    """
-
-    def __init__(self, subject: str, advice: str, logger: logging.Logger = log) -> None:
-        self.subject = subject
-        self.advice = advice
-        self._log = logger
-        self._warned: set[type] = set()
-
-    def report(self, changes: Iterable[tuple[Any, Any]]) -> None:
-        """Warn about pairs of an original part and the part that a reader gets."""
-        for old, new in changes:
-            before, after = type(old), type(new)
-            if before not in self._warned and len(self._warned) < 100:
-                self._warned.add(before)
-                if before is after:
-                    outcome = "loses attributes that cannot be stored"
-                elif new is None:
-                    outcome = "is not stored"
-                else:
-                    outcome = f"will arrive as a {after.__name__}; {self.advice}"
-                warn_after_load(
-                    "a %s in %s %s", before.__name__, self.subject, outcome, logger=self._log
-                )
 
 
 def differences(original: Any, copy: Any, kinds: Set[Any] | None = None) -> list[tuple[Any, Any]]:
