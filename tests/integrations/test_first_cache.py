@@ -18,7 +18,7 @@ from fencepost._core import undocumented
 
 url, namespace, database, kind = sys.argv[1:]
 if kind == "control":
-    undocumented.open_session_connections = list
+    undocumented.open_sessions = list
 engine = sa.create_engine(database)
 with engine.begin() as connection:
     connection.exec_driver_sql("CREATE TABLE stock AS SELECT 10 AS units")

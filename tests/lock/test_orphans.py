@@ -340,14 +340,19 @@ def test_abandoned_stream_frees_its_lock(client, stream):
 
 @pytest.mark.usefixtures("quiet_process")
 async def test_abandoned_async_stream_frees_its_lock(rival):
+    lock = rival.lock(ttl=600)
+
     async def stream():
-        async with rival.lock(ttl=600):
+        async with lock:
             yield
 
-    rows = stream()
-    await anext(rows)
-    abandon(rows)
-    del rows
+    async def respond():
+        rows = stream()
+        await anext(rows)
+        abandon(rows)
+        raise asyncio.CancelledError  # The task keeps this traceback.
+
+    await asyncio.wait([asyncio.create_task(respond())])
     await until(lambda: not still_renewed(rival.client))
     assert await rival.lock().acquire(wait=60)
 

@@ -202,6 +202,14 @@ def test_another_client_retakes_the_lock(client, server_url, namespace, session)
     assert not owners(client)
 
 
+def test_kept_lock_outlasts_its_client(client, server_url, namespace, session):
+    with Client.from_url(server_url, namespace=namespace) as other, other.lock("x", ttl=600):
+        session.add(Payment())
+    until_sync(lambda: owners(client)[0].endswith(KEPT))  # It is still renewed.
+    session.commit()
+    until_sync(lambda: not owners(client))
+
+
 def test_floor_gets_a_new_token(client, session):
     with client.lock("x") as first:
         session.add(Payment())

@@ -34,20 +34,14 @@ def session_serial() -> int:
     return 0 if counter is None else int(counter())
 
 
-def open_session_connections() -> list[tuple[Any, Any, bool]]:
-    """Return each session in a transaction with each of its connections, or else none.
-
-    The third value is whether the session's commit would commit that connection's transaction.
-    """
+def open_sessions() -> list[Any]:
+    """Return the sessions that are in a transaction, or else none."""
     try:
         sessions = sys.modules["sqlalchemy.orm.session"]._sessions.valuerefs()  # noqa: SLF001
     except (AttributeError, KeyError):
         return []
-    found = []
-    for reference in sessions:
-        if (session := reference()) is not None:
-            found += [(session, *each) for each in connections_of(session).items()]
-    return found
+    found = [reference() for reference in sessions]
+    return [session for session in found if session is not None and session.in_transaction()]
 
 
 def connections_of(session: Any) -> dict[Any, bool]:

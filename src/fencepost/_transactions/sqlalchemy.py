@@ -372,6 +372,14 @@ def _listen_to_commits() -> None:
     event.listen(Session, "after_commit", _on_commit)
 
 
+def _join_earlier_sessions() -> None:
+    for session in undocumented.open_sessions():
+        if current(session) is None:  # One without a connection may have unflushed changes.
+            OfSession(session)
+        for connection, commits in undocumented.connections_of(session).items():
+            _join(session, connection, commits)
+
+
 def _on_commit(session: Session) -> None:
     if (record := getattr(session, _RECORD, None)) is not None:
         record.last_commit = session.get_nested_transaction()
@@ -396,5 +404,4 @@ events.before_statement(_on_statement)
 event.listen(Session, "after_transaction_end", _on_session_end)
 event.listen(Session, "after_begin", _on_connect)
 event.listen(Session, "after_transaction_create", _on_session_begin)
-for _earlier in undocumented.open_session_connections():
-    _join(*_earlier)
+_join_earlier_sessions()

@@ -40,7 +40,7 @@ class _Block(Generic[L]):
     # On Python 3.11.2, weakref_slot=True makes an attribute that raises when a profiler reads it.
     __slots__ = ("__weakref__", "caller", "frame", "lease", "scope")
     caller: object
-    """The task or the thread id that entered the block."""
+    """The thread id, or a weak reference to the task, that entered the block."""
     frame: FrameType | None
     lease: L
     scope: Scope
@@ -158,7 +158,8 @@ class AsyncManager(Manager[A]):
 
     async def __aenter__(self) -> A:
         task, frame, scope = asyncio.current_task(), calling_frame(), statement_scope(self)
-        lease = self._lease_to_reuse(task, scope)
+        caller = task and weakref.ref(task)
+        lease = self._lease_to_reuse(caller, scope)
         if lease is None:
             lease = await self._acquire(scope=scope)
             try:
@@ -166,7 +167,7 @@ class AsyncManager(Manager[A]):
             except BaseException:
                 lease._abandon()  # A signal arrived before the block began.
                 raise
-        self._blocks.enter(task, frame, lease, scope)
+        self._blocks.enter(caller, frame, lease, scope)
         return lease
 
     @tracked_exit
@@ -176,7 +177,8 @@ class AsyncManager(Manager[A]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> Coroutine[Any, Any, None]:
-        lease = self._blocks.leave(asyncio.current_task(), calling_frame(), self.name)
+        task = asyncio.current_task()
+        lease = self._blocks.leave(task and weakref.ref(task), calling_frame(), self.name)
         return _no_op() if self._reentrant and self._blocks.holds(lease) else lease._exit(error)
 
 

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import math
 import threading
+import weakref
 from abc import abstractmethod
 from types import TracebackType
 from typing import Any, Final, Self
@@ -69,7 +70,7 @@ class CancelOnLoss:
         if task is None:
             raise RuntimeError("an async lease must be entered inside an asyncio task")
         self.cancelled = False
-        self._task = task
+        self._task = weakref.ref(task)  # A finished task can keep an abandoned generator alive.
         self._lease = lease
         self._earlier_cancels = task.cancelling()
         self._closed = False
@@ -97,8 +98,9 @@ class CancelOnLoss:
             self.close()  # The task has left the block, so it must not be cancelled.
         elif self._lease.lost:
             self._timer.guards.discard(self)
-            self.cancelled = True
-            self._task.cancel()
+            if (task := self._task()) is not None:
+                self.cancelled = True
+                task.cancel()
         elif not self._lease.released:  # A renewal arrived between the two reads.
             self._timer.check_within(0)
 
@@ -111,8 +113,8 @@ class CancelOnLoss:
     def settle(self, error: BaseException | None) -> None:
         """Withdraw the cancel request and report a loss. ``error`` is what the block raised."""
         lease = self._lease
-        if self.cancelled:
-            no_other_cancel = self._task.uncancel() <= self._earlier_cancels
+        if self.cancelled and (task := self._task()) is not None:
+            no_other_cancel = task.uncancel() <= self._earlier_cancels
             if no_other_cancel and isinstance(error, asyncio.CancelledError):
                 raise LeaseLost(
                     f"{lease._describe()} was lost, so the block was cancelled: {lease.reason}"

@@ -32,7 +32,7 @@ from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
 from fencepost.lock.lease import garbage
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import LeaseState
-from fencepost.lock.protocol import RETRY, TOMBSTONE_TTL, AcquireCleanup, Renewal
+from fencepost.lock.protocol import KEPT, RETRY, TOMBSTONE_TTL, AcquireCleanup, Renewal
 from fencepost.lock.scripts import Lost, Renewed
 from fencepost.lock.sweep import Sweeper
 from fencepost.observe import Event, Hook, LeaseEnded, RenewalLate, log
@@ -130,6 +130,7 @@ class LeaseRenewer(Service):
         self._used = False
         self._exit_at = 0.0
         self._closed = False
+        self._closes_when_idle = False
         self._exit_deadline = math.inf
 
     def add(self, lease: LeaseState) -> None:
@@ -201,16 +202,26 @@ class LeaseRenewer(Service):
             return self._cleaned_up.wait_for(lambda: not self._cleanups or self._closed, timeout)
 
     def close(self) -> None:
-        """Wait briefly for pending cleanups, then stop. Leases that are still held expire."""
+        """Wait briefly for pending cleanups, then stop. Leases that are still held expire.
+
+        If a lease is kept for a transaction, the thread and its connection last until that ends.
+        """
         settled = self.settle(self._timeout)
+        if self._sweeper is not None:
+            self._sweeper.close()
+        for lease in self.leases():
+            if lease.owner.endswith(KEPT):
+                self._closes_when_idle = True
+            else:
+                lease.renewal_error = "its client was closed"
+                self._held.pop(lease.attempt, None)
+        if self._closes_when_idle:
+            self._thread.start()
+            return
         with self._lock:
             self._closed = True
             self._cleaned_up.notify_all()
         self._thread.close(self._timeout if settled else _MIN_TIMEOUT)
-        if self._sweeper is not None:
-            self._sweeper.close()
-        for lease in self.leases():
-            lease.renewal_error = "its client was closed"
         self._transport.close()
 
     def at_exit(self) -> None:
@@ -243,7 +254,10 @@ class LeaseRenewer(Service):
             garbage.collect_if_due()
         if self._sweeper is not None:
             self._sweeper.start_if_due()
-        return self._schedule()
+        delay = self._schedule()
+        if delay is None and self._closes_when_idle:
+            self._transport.close()
+        return delay
 
     def _schedule(self) -> float | None:
         """Return the seconds until the next step, or None if the thread should exit."""
