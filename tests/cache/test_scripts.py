@@ -519,15 +519,6 @@ def test_single_writer_publishes(key: Key) -> None:
     assert key.command("EXISTS", key.keys.intents) == 0
 
 
-def test_second_end_keeps_its_entry_and_records_the_commit(key: Key) -> None:
-    key.begin(OLD)
-    key.end(OLD, "saved")
-    key.command("HDEL", key.keys.meta, "changed")
-    assert key.end(OLD, None) == s.Published()
-    assert key.value == "saved"
-    assert key.command("HEXISTS", key.keys.meta, "changed") == 1
-
-
 def test_overlapping_writers_remove_the_entry(key: Key) -> None:
     key.set("before")
     assert key.begin(OLD) == s.Begun("alone")

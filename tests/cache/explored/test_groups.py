@@ -1,8 +1,9 @@
 """Every interleaving of a reader whose page is built from a cached part, with one commit."""
 
+from functools import partial
+
 import pytest
 
-from fencepost._core import commands
 from fencepost.cache import Loaded
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol import write
@@ -21,7 +22,7 @@ GROUPS = {  # The keys, the tags, and whether the page's loader returns its tag.
 }
 
 
-def run(scratch, group, scripts=SCRIPTS):
+def run(scratch, group, scripts=SCRIPTS, commit=None):
     keys, tags, returned = GROUPS[group]
     ctx = make_context(scripts=scripts, rounds=1, wait=0)
     if returned:
@@ -64,7 +65,11 @@ def run(scratch, group, scripts=SCRIPTS):
         valid = page and all(view.value(ctx.tag_key(tag)) == seen for tag, seen in versions)
         return "the page is stale" if valid and page.value == 1 else None
 
-    scenario = Scenario(actors={"a": reader, "w": committer}, setup=setup, final=final)
+    scenario = Scenario(
+        actors={"a": reader, "w": partial(commit, ctx) if commit else committer},
+        setup=setup,
+        final=final,
+    )
     return explore(scenario, server=scratch, limit=300_000)
 
 
@@ -80,9 +85,33 @@ def test_control_without_a_block(scratch, group):
 
 def test_control_that_keeps_the_tag_epoch(scratch, monkeypatch):
     async def unblock(io, ctx, keys, tags, name):
-        await io.all(
-            [commands.read("HDEL", each, name) for each in write._holders(ctx, keys, tags)]
-        )
+        await write._set_block(io, ctx, keys, tags, (name, 0), 1)
 
     monkeypatch.setattr(write, "unblock", unblock)
     found(run(scratch, "returned tag"), "stale")
+
+
+@pytest.mark.parametrize("per_script", [2, 1], ids=["at once", "control"])
+def test_keys_of_one_script_need_no_block(scratch, per_script):
+    def commit(ctx, io):
+        keys = ["page", "part"]
+        return write.invalidate(io, ctx, keys, hard=True, revision=None, per_script=per_script)
+
+    result = run(scratch, "keys", commit=commit)
+    clean(result) if per_script == 2 else found(result, "stale")
+
+
+@pytest.mark.parametrize("blocks", [True, False], ids=["blocked", "control"])
+def test_keys_before_the_last_script_are_blocked(scratch, blocks):
+    def commit(ctx, io):
+        return write.invalidate(
+            io, ctx, ["page", "part", "x"], hard=True, revision=None, per_script=2
+        )
+
+    scripts = (
+        SCRIPTS
+        if blocks
+        else mutate(SCRIPTS, "invalidate", "if block_seconds then", "if false then")
+    )
+    result = run(scratch, "keys", scripts, commit)
+    clean(result) if blocks else found(result, "stale")

@@ -207,8 +207,8 @@ NO_JOURNAL = mutate(SCRIPTS, "claim", "if unsaved then return {'VALUE', unsaved}
 FORGETS = mutate(
     SCRIPTS,
     "invalidate",
-    "if redis.call('EXISTS', journal) == 1 then return {'INVALIDATED'} end\n",
-    "",
+    "busy and redis.call('EXISTS', journal) == 1",
+    "false",
 )
 
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
-from fencepost import Refused
+from fencepost import RefreshRejected, Refused
+from fencepost._core.port import run_sync
 from fencepost.cache import (
     Loaded,
 )
+from fencepost.cache.protocol import write
 from support.adapters.cache import (
     Loader,
     Make,
@@ -128,3 +132,25 @@ async def test_refused_group_leaves_no_block(make: Make) -> None:
     with pytest.raises(Refused, match="revision"):
         await api.invalidate("a", "b", revision=-1)
     assert (await api.entry("a", lambda: 1)).published
+
+
+@pytest.mark.parametrize("behind_a_proxy", [False, True])
+def test_many_keys_share_scripts_of_a_bounded_size(client, behind_a_proxy) -> None:
+    cache, keys = client.cache("many"), [str(n) for n in range(write.PER_SCRIPT + 2)]
+    cache.set_many(dict.fromkeys(keys, "old"))
+    sizes, send = [], client.port._run
+
+    def run(call):
+        sizes.append(len(call.words()))
+        if behind_a_proxy and len(call.keys) > 1:
+            raise Refused("CROSSSLOT Keys in request don't hash to the same slot")
+        return send(call)
+
+    with mock.patch.object(client.port, "_run", run):
+        run_sync(cache._apply(client.port, {key: int(key) + 1 for key in keys}))
+    assert (len(sizes), max(sizes) < 3999) == (1 if behind_a_proxy else 3, True)
+    assert not client.command("KEYS", f"{cache._context.prefix}*:[vw]")
+    for key in keys[1], keys[2], keys[-1]:
+        with pytest.raises(RefreshRejected):
+            cache.set(key, Loaded("new", revision=int(key)))
+        assert cache.set(key, Loaded("new", revision=int(key) + 1)).published

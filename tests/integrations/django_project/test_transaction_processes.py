@@ -53,12 +53,14 @@ def other_request():
     writer.set("other", "at once")
     with transaction.atomic():
         cache.write_through("other", "committed", write)
+        cache.set("other", "old")
+    assert cache.peek("other") is None
     other_has_ended.set()
     connection.close()
 
 gevent.joinall([gevent.spawn(failing_request), gevent.spawn(other_request)], raise_error=True)
 assert run("SELECT * FROM notes") == [("at once",), ("committed",), ("later",)]
-assert (cache.peek("failing"), cache.peek("other").value) == (None, "committed")
+assert (cache.peek("failing"), cache.peek("other")) == (None, None)
 assert "fencepost.integrations.django" not in sys.modules
 """
 BESIDE = """
@@ -68,17 +70,17 @@ def in_the_last_release(code):
     subprocess.run([sys.executable, "-c", SITE + code, *sys.argv[1:]], env=OLD, check=True)
 
 with transaction.atomic():
-    cache.write_through("kept", "new", write)
+    cache.write_through("written", "new", write)
     cache.write_around("removed", lambda: write("new"))
     in_the_last_release('''
-assert cache.get("kept", str) == "new"
+assert cache.get("written", lambda: "old") == "old"
 assert cache.get("removed", lambda: "old") == cache.peek("removed").value == "old"
 ''')
 in_the_last_release('''
-assert (cache.peek("kept").value, cache.peek("removed")) == ("new", None)
-assert cache.write_through("kept", "newer", write).published
+assert (cache.peek("written"), cache.peek("removed")) == (None, None)
+assert cache.write_through("written", "newer", write).published
 ''')
-assert cache.peek("kept").value == "newer"
+assert cache.peek("written").value == "newer"
 """
 FORK = """
 import os

@@ -1,14 +1,16 @@
--- block: keep loads from storing a key or a tag while a group of them is invalidated.
--- KEYS   holder {ns:cache:name:key}:w
+-- block: keep loads from storing keys or tags while a group is invalidated, or end that with 0 seconds.
+-- KEYS   holder {ns:cache:name:key}:w, further_holders…
 -- ARGV   field, seconds
--- needs: allow_oom
+-- needs: allow_oom, set_block
 -- flags: allow-oom
 -- resend: harmless, the block only lasts a little longer
 -- ->     BEGUN state
-local holder = KEYS[1] -- The write intents of a key, or the record of a tag's last invalidation.
 local field, seconds = ARGV[1], ARGV[2]
 
-allow_oom(holder)
-redis.call('HSET', holder, field, string.format('%.0f', redis.call('TIME')[1] + seconds))
-if redis.call('PTTL', holder) < seconds * 1000 then redis.call('EXPIRE', holder, seconds) end
+allow_oom(KEYS[1])
+local now = redis.call('TIME')[1]
+-- A holder has the write intents of a key, or the record of a tag's last invalidation.
+for _, holder in ipairs(KEYS) do
+  if seconds == '0' then redis.call('HDEL', holder, field) else set_block(holder, field, seconds, now) end
+end
 return {'BEGUN', 'blocked'}
