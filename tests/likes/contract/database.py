@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 import pytest
 import sqlalchemy as sa
 
+from fencepost.likes.following.ledger import own_statements
 from likes.contract.tables import PHOTO, POST, Row
 
 LONG_AGO = datetime(2020, 1, 1, microsecond=1)
@@ -53,7 +54,7 @@ class Database:
         return self._metadata.tables[f"contract_{name}"]
 
     def run(self, *statements):
-        with self.engine.begin() as connection:
+        with own_statements(), self.engine.begin() as connection:  # No like cache follows them.
             for statement in statements:
                 connection.execute(statement)
 
@@ -88,7 +89,7 @@ class Database:
             | ({"content_type_id": content_type} if table.is_generic else {})
             for days, row in enumerate(rows)
         ]
-        with self.engine.begin() as connection:
+        with own_statements(), self.engine.begin() as connection:
             connection.execute(likes.insert(), values)
 
     def set_count(self, item, count):

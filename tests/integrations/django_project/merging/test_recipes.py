@@ -355,7 +355,7 @@ def test_claim_skips_a_deleted_post(site, kind):
         db.execute(sa.delete(Post).where(Post.id == 2))
     site.likes.invalidate(2)
     getattr(site.recipes, f"claim_{kind}")("guest", "ann")
-    assert set(site.read(sa.select(Like.post_id, Like.user_id))) == {(1, "ann"), (2, "guest")}
+    assert set(site.read(sa.select(Like.post_id, Like.user_id))) == {(1, "ann")}
 
 
 @on_sqlite
