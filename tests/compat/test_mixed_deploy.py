@@ -60,14 +60,16 @@ def pair(request, processes, server_url, namespace, database, tmp_path):
         process.close()
 
 
-def test_cached_function_shares_its_entries_and_invalidations(pair):
+def test_cached_function_shares_its_invalidations_but_not_its_results(pair):
     first, second = pair
     assert first.price(7, source=100) == 100
-    assert second.price(7, source=200) == 100
+    assert second.price(7, source=200) == 200
+    assert first.price(7, source=100) == 100
+    assert (first.price(7, source=0), second.price(7, source=0)) == (100, 200)
     second.invalidate(7)
-    assert first.price(7, source=300) == 300
+    assert (first.price(7, source=300), second.price(7, source=301)) == (300, 301)
     second.clear()
-    assert first.price(7, source=400) == 400
+    assert (first.price(7, source=400), second.price(7, source=401)) == (400, 401)
 
 
 def test_write_behind_saves_the_last_value_of_either_release(pair, database):

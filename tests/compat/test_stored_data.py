@@ -119,7 +119,7 @@ def test_library_data_is_whole(client, engine):
     shop = Shop(client, engine)
     shop.order_source = None
     assert [shop.orders.get(key, lambda: None) for key in KEYS] == [ORDER] * len(KEYS)
-    assert shop.find_order(7) == ORDER
+    assert shop.find_order(7) is None  # A function takes no result of another release.
 
     assert shop.stock.get("tea", lambda: 1) == 2
     shop.stock_writes.drain()

@@ -6,10 +6,11 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import flask
 import pydantic
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from fencepost import AsyncClient, Client, RefreshRejected
 from fencepost._core.aio import clock
@@ -197,6 +198,12 @@ def test_secrets_that_a_key_function_masks_share_nothing(cache, count_entries, c
     assert [account(pydantic.SecretStr(text)) for text in "abcd"] == [*"abcd"]
     assert count_entries() == 2
     assert "get_secret_value()" in caplog.text
+
+
+def test_captured_proxy_needs_no_target(cache):
+    request, session = flask.request, scoped_session(sessionmaker(), lambda: flask.g.scope)
+    page = cache.cached("page:{id}")(lambda id: id or (request, session))
+    assert (page.key(1), page(1)) == ("page:1", 1)
 
 
 def test_object_with_the_id_of_an_earlier_one_is_another_object(cache):
