@@ -67,7 +67,7 @@ def test_removal_keeps_the_revision_of_the_write(cache, write):
 
 
 def test_write_behind_refuses_what_it_cannot_give_to_readers(client):
-    cache, saved = client.cache("app", shards=1, on_down="raise"), []
+    cache, saved = client.cache("app", type=Public, shards=1, on_down="raise"), []
     read, plain = cache.cached("user:{id}")(profile), cache.cached("plain:{id}")(lambda id: 1)
     writer = cache.behind(saved.extend, gate=None)
     for key, value in ((read.key(1), Account("hidden")), (plain.key("7"), 2)):
