@@ -177,7 +177,8 @@ def test_writer_can_read_and_reader_can_write(client, session):
     lock = client.rwlock("x", wait=60)
     for side, mode in ((lock.read, "read"), (lock.write, "write"), (lock.read, "write")):
         with side():
-            session.add(Payment())
+            if not session.new:
+                session.add(Payment())
         assert [holder.mode for holder in lock.holders()] == [mode]
     session.commit()
     assert not owners(client)

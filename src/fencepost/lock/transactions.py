@@ -74,9 +74,9 @@ class Holding:
         for keep in self._own([keep for keep in open_keeps.copy() if key in keep.leases]):
             if (lease := keep.leases.pop(key, None)) is None:
                 continue
+            self._transactions += lease.holding._transactions
             covers = lease.target.is_exclusive or not self._target.is_exclusive
             if covers and lease.remaining() and lease.fence >= self._request.floor:
-                self._transactions = lease.holding._transactions
                 raise Retaken(lease)
             lease.holding = None
             lease._abandon()  # The caller would wait for itself.
