@@ -26,7 +26,7 @@ def greet(user, language="en", *, urgent=False): ...
 )
 def test_key_gets_only_the_defaults_that_it_requires(client, key, keywords, expected):
     task = client.jobs("q").job(key=key)(greet)
-    holder = task.queue.task("other", key=lambda: expected).send()
+    holder = client.jobs("q").task("greet", key=lambda: expected).send()
     assert task.send(1, **keywords).id == holder.id
 
 

@@ -8,7 +8,10 @@ from fencepost.jobs import TaskOptions
 from fencepost.testing import AsyncDueJobs, DueJobs
 from support.option_pairs import BEHAVIOURS, VALUES, behave, covering_sets, expected_run
 
-every_pair = pytest.mark.parametrize("options", covering_sets(VALUES))
+every_pair = pytest.mark.parametrize(
+    "options",
+    [each if each.get("key") else each | {"unique": None} for each in covering_sets(VALUES)],
+)
 
 
 def assert_outcomes(options, calls, states):
