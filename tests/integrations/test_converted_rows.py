@@ -338,6 +338,12 @@ def test_edit_of_a_pickled_row_raises(row):
         copy.name = "Anna"
 
 
+def test_only_a_value_that_had_rows_is_searched_for_the_state_of_its_request(row):
+    codec = Codec().for_function("f", Public)
+    assert not codec.may_hold_rows(*codec.encode(ANN))
+    assert codec.may_hold_rows(*codec.encode(row))
+
+
 def test_rows_of_queries_are_converted_only_to_a_class(session):
     query = sa.select(PlainUser.__table__)
     cursor = session.connection().connection.cursor()

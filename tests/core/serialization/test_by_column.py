@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import gc
 import ipaddress
 import sys
 import threading
@@ -225,6 +226,19 @@ def test_two_classes_with_one_name_are_not_confused():
     first, second = (make_dataclass("Twin", ["x"]) for _ in range(2))
     with pytest.raises(Unstorable, match="two classes are named"):
         Codec().encode([first(1), second(1)])
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+def test_large_value_leaves_the_garbage_collector_as_it_was(monkeypatch, enabled):
+    monkeypatch.setattr(by_column, "_LARGE_BYTES", 0)
+    (gc.enable if enabled else gc.disable)()
+    try:
+        assert_kept([Point(1)])
+        with pytest.raises(Undecodable):
+            Codec().decode("c", msgspec.msgpack.encode([b"", ["unknown"]]))
+        assert gc.isenabled() == enabled
+    finally:
+        gc.enable()
 
 
 def wrapped(tag, depth, node):

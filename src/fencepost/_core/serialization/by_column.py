@@ -17,6 +17,7 @@ import decimal
 import enum
 import fractions
 import functools
+import gc
 import ipaddress as ip
 import pathlib
 import sys
@@ -30,6 +31,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fencepost._core import platforms
 from fencepost._core.serialization import instances, orm_rows
 from fencepost._core.serialization.classes import Classes
 from fencepost._core.serialization.columns import Inexact, UnstorableAttribute
@@ -46,6 +48,7 @@ MAX_DEPTH: Final = 200
 _MAX_NODES: Final = 100_000
 _MAX_CELLS: Final = 2**23
 _CELLS_PER_BYTE: Final = 16
+_LARGE_BYTES: Final = 2**20
 _FEW_FIELDS: Final = 32
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _FIELDS_SET: Final = "__pydantic_fields_set__"
@@ -441,24 +444,48 @@ def _slots(cls: Any) -> list[Any]:
     return [slot for _, slot in sorted(members.items()) if type(slot) is types.MemberDescriptorType]
 
 
+_pausing: Final[set[object]] = set()
+"""The decoders that have paused the garbage collector. A forked child lacks their threads."""
+
+
+def _resume_collector() -> None:
+    if _pausing:
+        _pausing.clear()
+        gc.enable()
+
+
+platforms.register_at_fork(after_in_child=_resume_collector)
+
+
 class _Decoder:
     """Converts the nodes of one value back. ``size`` is the number of its bytes."""
 
     def __init__(self, classes: Classes, size: int) -> None:
         self._classes = classes
         self._cells = _CELLS_PER_BYTE * size
+        self._is_large = size > _LARGE_BYTES
         self._depth = 0
         self._records: Column = []
         self._links: Column = []
 
     def value(self, node: Node) -> Any:
         """Return the only value of a node, or raise ValueError."""
+        # The collector would scan a large value again and again while it grows, which for ORM rows
+        # takes twice as long as building them.
+        pauses = self._is_large and gc.isenabled()
         try:
+            if pauses:
+                _pausing.add(self)
+                gc.disable()
             (value,) = self.column(node)
             if self._links:
                 orm_rows.set_relationships(self._links)
         except Exception as error:  # An application's __hash__ may raise anything.
             raise ValueError(f"malformed value: {error!r}") from error
+        finally:
+            if pauses:
+                gc.enable()
+                _pausing.discard(self)
         return value
 
     def column(self, node: Node) -> Column:
