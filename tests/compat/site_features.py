@@ -154,6 +154,18 @@ class Site:
     def release(self):
         self.leases.pop().release()
 
+    def write_under_lock(self):
+        """Leave the transaction open."""
+        self.connection = self.stack.enter_context(self.engine.connect())
+        with self.client.lock("lock"):
+            self.connection.execute(sa.text("INSERT INTO drafts VALUES ('a', 'b')"))
+
+    def commit(self):
+        self.connection.commit()
+
+    def owner(self):
+        return self.client.lock("lock").locked_by().owner
+
 
 if __name__ == "__main__":
     answer_calls(Site())

@@ -130,6 +130,16 @@ def test_lock_excludes_the_other_release_and_tokens_increase(pair):
     assert first.acquire("lock") is None
 
 
+@pytest.mark.parametrize("pair", ["deploy"], indirect=True)
+def test_lock_that_waits_for_a_commit_excludes_the_last_release(pair):
+    old, new = pair
+    new.write_under_lock()
+    until_sync(lambda: old.owner().endswith("(until its transaction ends)"))
+    assert old.acquire("lock") is None
+    new.commit()
+    assert old.acquire("lock")
+
+
 def test_semaphore_counts_the_holders_of_both_releases(pair):
     first, second = pair
     assert first.acquire("semaphore") < second.acquire("semaphore")
