@@ -10,6 +10,7 @@ from typing import NamedTuple
 import pytest
 import sqlalchemy as sa
 
+from fencepost.likes.following.ledger import is_own
 from likes.contract import cases, reaction_cases
 from likes.contract.checker import Violation
 from likes.contract.sqlalchemy_site import SqlAlchemySite
@@ -35,18 +36,19 @@ def ignore(column):
     return replace(rf"\w+\.{column} (= [?\d]+|IS NULL)", r"(\g<0> OR 1)")
 
 
-def subtract_only_one(statement, parameters):
+def leave_one_too_many(statement, parameters):
     if isinstance(parameters, list):
-        return statement, [subtract_only_one(statement, each)[1] for each in parameters]
-    return statement, tuple(-1 if each == -2 else each for each in parameters)
+        return statement, [leave_one_too_many(statement, each)[1] for each in parameters]
+    count, *others = parameters
+    return statement, (count + is_own.get(), *others)
 
 
 BUGS = {
     "deleting a post deletes a photo's likes": Bug(
         "^DELETE", ignore("content_type_id"), GENERIC, cases.deletions_through_the_orm, "photos"
     ),
-    "deleting two likers lowers the count by one": Bug(
-        "UPDATE contract_post", subtract_only_one, PLAIN, cases.deletions_through_the_orm, "counts"
+    "deleting likers leaves the count too high": Bug(
+        "UPDATE contract_post", leave_one_too_many, PLAIN, cases.deletions_through_the_orm, "counts"
     ),
     "count_liked_by counts downvotes": Bug(
         r"count\(DISTINCT \w+\.post_id", ignore("value"), VOTE, cases.reads, "count_liked_by"
