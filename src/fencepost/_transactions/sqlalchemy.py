@@ -81,7 +81,7 @@ class _Record(Transaction):
 
     @property
     def is_passed(self) -> bool:
-        claim = self._claim and self._claim()
+        claim = self._claim() if self._claim else None
         return claim is None or not claim.is_running()
 
     def adopt(self) -> None:
