@@ -249,3 +249,23 @@ def test_defaults_of_a_lone_like_run_in_one_statement_if_they_can(site, needs_co
     assert any("remembered" in text and "INTO hearts" in text for text in sent) is not needs_context
     assert site.run("SELECT number FROM hearts WHERE user_id = 7") == [7]
     assert site.run("SELECT total FROM posts WHERE touched IS NOT NULL") == [2]
+
+
+@on_postgres
+def test_lone_reaction_takes_one_statement_unless_it_switches(site):
+    votes = site.create(sa.Column("value", sa.Integer), kind="value", kinds=[1, -1])
+    sent = []
+    sa.event.listen(site.engine, "after_cursor_execute", lambda *seen: sent.append(seen[2]))
+    for click, kind, total, is_switch in [
+        (votes.react, 1, 1, False),
+        (votes.react, -1, 1, True),
+        (votes.unreact, -1, 0, False),
+    ]:
+        sent.clear()
+        click(1, 7, kind, durability="committed")
+        assert any(text.startswith("UPDATE hearts") for text in sent) is is_switch
+        assert not any(
+            text.startswith(("INSERT INTO hearts", "DELETE FROM hearts")) for text in sent
+        )
+        assert site.run("SELECT total FROM posts WHERE id = 1") == [total]
+        assert site.run("SELECT value FROM hearts") == [kind] * total
