@@ -28,6 +28,8 @@ from sqlalchemy.exc import DataError
 from sqlalchemy.types import TypeDecorator
 
 from fencepost._core.iterables import batches
+from fencepost.likes.sql.batches.postgres import array_literal, unnested
+from fencepost.likes.sql.mapping.ids import array_element_type
 from fencepost.likes.sql.mapping.lookup import equals_parameter
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.mapping.times import (
@@ -102,18 +104,34 @@ def first_likers(
     Each list has a subquery with its own LIMIT. A window function would read all likes of an item.
     """
     unique = tables.keys.read(connection).unique
-    unit = tables.liked_at_unit
     pages: list[list[Like]] = []
     for batch in batches(lists, _LISTS_PER_QUERY):
-        found: list[list[Like]] = [[] for _ in batch]
         padded = _padded(batch)
         query = _first_likers_query(tables, len(padded), unique=unique)
-        for number, user, *times in _fetch(connection, tables, query, _parameters(tables, padded)):
-            time = times[0] if times else None
-            at_us = NO_TIME if time is None else microseconds(time, tables.liked_at, unit)
-            found[number].append(Like(user, at_us))
-        pages += found
+        pages += _pages(connection, tables, query, _parameters(tables, padded), len(batch))
     return [likes[:limit] for likes, (_, limit, _) in zip(pages, lists, strict=True)]
+
+
+def first_likers_by_array(
+    connection: Connection, tables: LikeTables, items: Sequence[Id], limit: int
+) -> list[list[Like]]:
+    """Do what ``first_likers`` does for unique likes on PostgreSQL, with one short statement."""
+    query = _lateral_query(tables)
+    parameters = {"given_id": array_literal(items), "fencepost_limit": limit}
+    return [likes[:limit] for likes in _pages(connection, tables, query, parameters, len(items))]
+
+
+def _pages(
+    connection: Connection, tables: LikeTables, query: Any, parameters: dict[str, Any], lists: int
+) -> list[list[Like]]:
+    """Run a query for the number of a list, a user and any time. Return each list's likes."""
+    found: list[list[Like]] = [[] for _ in range(lists)]
+    column, unit = tables.liked_at, tables.liked_at_unit
+    for row in _fetch(connection, tables, query, parameters):
+        time = None if column is None else row[2]
+        at_us = NO_TIME if time is None else microseconds(time, column, unit)
+        found[row[0]].append(Like(row[1], at_us))
+    return found
 
 
 def _fetch(
@@ -155,21 +173,40 @@ def _first_likers_query(tables: LikeTables, lists: int, *, unique: bool) -> Any:
     parts = []
     for number in range(lists):
         limit = bindparam(f"fencepost_limit_{number}", type_=Integer())
-        for query in _likers_queries(tables, number, unique=unique):
+        for query in _likers_queries(tables, _of_list(tables, number), unique=unique):
             first = query.limit(limit).subquery()
             parts.append(select(literal_column(str(number)).label("fencepost_page"), first))
-    rows = union_all(*parts).subquery()
+    return _newest_first(union_all(*parts).subquery())
+
+
+@functools.lru_cache(maxsize=64)
+def _lateral_query(tables: LikeTables) -> Any:
+    limit = bindparam("fencepost_limit", type_=Integer())
+    parts = []
+    given = unnested("given", {"id": array_element_type(tables.item)}, numbered=True)
+    for query in _likers_queries(tables, tables.like_item == given.c.id, unique=True):
+        first = query.limit(limit).correlate(given).lateral()
+        number = (given.c.n - 1).label("fencepost_page")
+        parts.append(select(number, first).select_from(given.join(first, true())))
+    return _newest_first(union_all(*parts).subquery())
+
+
+def _newest_first(rows: Any) -> Any:
     _, user, *times = rows.c
     order = [key for at in times for key in (at.is_(None), at.desc())]
     return select(rows).order_by(*order, user.desc())
 
 
-def _likers_queries(tables: LikeTables, number: int, *, unique: bool) -> list[Any]:
-    """Return ordered queries for an item's likers, with their times if the table has any."""
+def _of_list(tables: LikeTables, number: int) -> ColumnElement[bool]:
     parameter = f"fencepost_item_{number}"
     of_item = equals_parameter(tables.dialect, tables.like_item, parameter, tables.item_ids.kind)
     if (kinds := tables.kinds) is not None:
         of_item &= kinds.listing(bindparam(f"fencepost_kind_{number}", type_=kinds.column.type))
+    return of_item
+
+
+def _likers_queries(tables: LikeTables, of_item: ColumnElement[bool], *, unique: bool) -> list[Any]:
+    """Return ordered queries for an item's likers, with their times if the table has any."""
     user, at, where = _entries(tables, tables.like_user, of_item, unique=unique)
     if tables.liked_at is None:
         return [_untimed(user, at, where)]

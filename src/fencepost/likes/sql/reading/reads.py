@@ -24,7 +24,7 @@ from fencepost.likes.sql.batches.sqlite import NotEncodable, SqliteBatches, is_s
 from fencepost.likes.sql.mapping.ids import fits_array
 from fencepost.likes.sql.mapping.lookup import equals, ids_in, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.reading.lists import first_likers, of_kind, page
+from fencepost.likes.sql.reading.lists import first_likers, first_likers_by_array, of_kind, page
 from fencepost.likes.sql.reading.postgres_snapshots import PostgresSnapshots
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.schema.epochs import scope_of
@@ -239,7 +239,13 @@ class Reads:
         self, connection: Connection, requests: Sequence[LikersRequest | ReactorsRequest]
     ) -> list[Listed]:
         lists = [(request[0], request[1], kind_in(request)) for request in requests]
-        pages = first_likers(connection, self._tables, lists)
+        tables = self._tables
+        if self.postgres and tables.kinds is None and tables.keys.read(connection).unique:
+            items, limits, _ = zip(*lists, strict=True) if lists else ((), (0,), ())
+            found = first_likers_by_array(connection, tables, items, max(limits))
+            pages = [likes[:limit] for likes, limit in zip(found, limits, strict=False)]
+        else:
+            pages = first_likers(connection, tables, lists)
         pairs = dict.fromkeys((request[0], user) for request in requests for user in request[2])
         states = self.states(connection, [*pairs])
         return [
