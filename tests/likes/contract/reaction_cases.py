@@ -186,6 +186,10 @@ def writes_by_other_code(check):
         check.model.rows.remove(Row(item, user, old))
         check.model.rows.append(Row(item, user, new))
 
+    def correct_columns():
+        if check.table.has_count:  # The column of the former kind would still show.
+            check.cache.repair(erase=True)
+
     check.preload()
     switch(2, ANN, check.up, check.down)
     for operation, options in ("audit", {}), ("repair", {"erase": True}):
@@ -195,15 +199,16 @@ def writes_by_other_code(check):
     check.tables()
     check.do("status", 2, ANN)
 
-    switch(3, CY, check.down, check.up)  # Reads count rows, so the stale columns do not show.
+    switch(3, CY, check.down, check.up)
     check.cache.invalidate(3)
+    correct_columns()
     check.do("status", 3, CY)
 
     switch(4, ANN, check.down, check.up)
     check.cache.unreact(4, ANN, check.down)  # The stale cache must not remove the new kind.
     check.cache.invalidate_all()
+    correct_columns()
     check.statuses(check.cache, "after invalidate_all()")
-    check.cache.repair(erase=True)
 
 
 @REACTIONS.case("check", "preload", "usage", "stats", "discard_journal", "adopt_database")

@@ -13,7 +13,7 @@ from likes.contract.sites import Site
 from likes.contract.tables import POST, ReactionTable
 from support.servers.databases import async_url
 
-KIND = sa.String(20).with_variant(mysql.VARCHAR(20, charset="utf8mb4"), "mysql", "mariadb")
+KIND = sa.String(20).with_variant(mysql.VARCHAR(20, collation="utf8mb4_bin"), "mysql", "mariadb")
 
 
 class Base(DeclarativeBase):

@@ -93,6 +93,11 @@ class DjangoSite(Site):
         types = apps.get_model("contenttypes", "ContentType").objects
         if self.database.is_new:
             call_command("migrate", run_syncdb=True, verbosity=0)
+            if connection.vendor == "mysql":  # The default collation takes all emoji for equal.
+                with connection.cursor() as cursor:
+                    cursor.execute(
+                        "ALTER TABLE contract_emoji MODIFY name VARCHAR(20) COLLATE utf8mb4_bin"
+                    )
             types.all().delete()
             types.create(id=1, app_label="blog", model="post")
             types.create(id=2, app_label="contract", model="comment")
