@@ -92,3 +92,10 @@ async def test_control_entry_is_served_until_the_hedge_acts(cluster, api, monkey
     async with waiting(cluster, api.clear()):
         await until(lambda: attempts)
         assert api.is_served()
+
+
+async def test_many_keys_are_removed_from_every_node(api):
+    await api.set_many(dict.fromkeys(NAMES, "old"))
+    await api.invalidate(*NAMES)
+    assert [key for key in NAMES if await api.peek(key)] == []
+    assert (await api.entry(api.lost, lambda: "new")).published

@@ -1,13 +1,14 @@
 -- block: keep loads from storing keys or tags while a group is invalidated, or end that with 0 seconds.
--- KEYS   holder {ns:cache:name:key}:w, further_holders…
+-- KEYS   first {ns:cache:name:key}:w, further…
 -- ARGV   field, seconds
 -- needs: allow_oom, set_block
 -- flags: allow-oom
 -- resend: harmless, the block only lasts a little longer
 -- ->     BEGUN state
+local first = KEYS[1]
 local field, seconds = ARGV[1], ARGV[2]
 
-allow_oom(KEYS[1])
+allow_oom(first)
 local now = redis.call('TIME')[1]
 -- A holder has the write intents of a key, or the record of a tag's last invalidation.
 for _, holder in ipairs(KEYS) do
