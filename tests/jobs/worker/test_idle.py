@@ -255,7 +255,7 @@ def test_renewal_of_a_lock_touches_its_keys_three_times(private):
     private.command("SET", "lock", "me 1 1 owner", "EX", HOUR)
     private.command("SET", "record", "1 me 1 1 owner")
     before = commands(private)
-    run_sync(private.port.run(LOCK_SCRIPTS.renew(keys, ("me", 2000 * HOUR))))
+    run_sync(private.port.run(LOCK_SCRIPTS.renew(keys, ("me", 2000 * HOUR, ""))))
     sent = commands(private) - before
     assert [sent[name] for name in ("get", "pttl", "pexpire", "set")] == [1, 0, 1, 1]
     assert private.command("TTL", "lock") > HOUR

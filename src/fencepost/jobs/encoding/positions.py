@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from inspect import Parameter
-from itertools import accumulate
 from typing import Any, Final
 
 from fencepost.jobs.encoding.record import Unreadable
@@ -23,15 +22,16 @@ class Positions:
         ]
         if self._names == [_REST]:
             self._names = []
-        self._stored = ["", *accumulate(self._names, "{} {}".format)]
+        self._all = " ".join(self._names)
+        self._stored = {count: " ".join(self._names[:count]) for count in range(len(self._names))}
 
     def names(self, count: int) -> str:
         """Return the stored names of a call with ``count`` positional arguments."""
-        return self._stored[min(count, len(self._names))]
+        return self._stored.get(count, self._all)
 
     def have_moved(self, stored: str, count: int) -> bool:
         """Return whether the sender had other parameters in those positions."""
-        return bool(stored and self._names) and stored != self.names(count)
+        return stored != self._stored.get(count, self._all) and "" not in (stored, self._all)
 
     def by_name(
         self, stored: str, args: list[Any], kwargs: dict[str, Any]
