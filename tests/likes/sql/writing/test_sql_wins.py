@@ -91,9 +91,8 @@ def test_trigger_does_not_double_the_count_of_a_kind(site, monkeypatch, control)
     votes = site.create(sa.Column("value", sa.Integer), kind="value", kinds=[1, -1])
     site.count_by_trigger()
     if control:
-        monkeypatch.setattr(
-            RowWriter, "_write_counts", lambda self, db, _: self._tables.counts.add(db, {1: [1]})
-        )
+        add = site.posts.update().values(total=site.posts.c.total + 1)
+        monkeypatch.setattr(RowWriter, "_write_counts", lambda _, db, counts: db.execute(add))
     votes.react(1, 7, 1, durability="committed")
     assert site.run("SELECT total FROM posts WHERE id = 1") == [2 if control else 1]
 
