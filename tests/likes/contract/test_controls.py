@@ -40,7 +40,7 @@ def leave_one_too_many(statement, parameters):
     if isinstance(parameters, list):
         return statement, [leave_one_too_many(statement, each)[1] for each in parameters]
     count, *others = parameters
-    return statement, (count + is_own.get(), *others)
+    return statement, (count + 1, *others) if is_own.get() else parameters
 
 
 BUGS = {

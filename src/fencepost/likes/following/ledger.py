@@ -152,6 +152,7 @@ class Ledger:
                 follower.update_cache(items, users, None if None in changed else changed)
 
     def _after_end(self, transaction: Transaction) -> None:
+        is_own.set(False)  # This runs in a copy of the context that made the first entry.
         if transaction.committed or self._may_have_committed:  # Its reply may have been lost.
             self.update_caches(committed=bool(transaction.committed))
 
