@@ -73,7 +73,19 @@ def test_control_slot_without_the_token_survives_an_invalidation(cache, monkeypa
 def test_arguments_that_print_alike_keep_their_results(client, options):
     cache = client.cache("app", beta=0, **options)
     show = cache.cached()(lambda value: repr(value))
-    values = [42, "42", [1], ["1"], "[1]", 1.5, "1.5", {"a": 1, "b": 2}, {"b": 2, "a": 1}]
+    values = [
+        42,
+        "42",
+        [1],
+        ["1"],
+        "[1]",
+        (1,),
+        [True],
+        1.5,
+        "1.5",
+        {"a": 1, "b": 2},
+        {"b": 2, "a": 1},
+    ]
     assert [*map(show, values * 3)] == [*map(repr, values * 3)]
     assert cache.stats()["loads"] == len(values)
 
