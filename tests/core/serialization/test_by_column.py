@@ -187,8 +187,10 @@ def test_graph_of_shared_dicts_is_refused_after_a_bounded_number_of_nodes(monkey
     value = NOON
     for _ in range(50):
         value = {"at": NOON, "left": value, "right": value}
-    with pytest.raises(Unstorable, match="too many parts"):
+    with pytest.raises(Refused, match="max_bytes"):
         Codec().encode(value)
+    with pytest.raises(Unstorable, match="too many parts"):
+        Codec().encode([NOON] * 10_001)
 
 
 @dataclass

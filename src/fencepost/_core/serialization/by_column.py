@@ -37,7 +37,7 @@ from fencepost._core.serialization.classes import Classes
 from fencepost._core.serialization.columns import Inexact, UnstorableAttribute
 from fencepost._core.serialization.dates import Standard, replaced_class
 from fencepost._core.serialization.hints import field_names
-from fencepost._core.serialization.values import to_standard
+from fencepost._core.serialization.values import minimum_size, to_standard
 
 Column = list[Any]
 Node = Any
@@ -137,6 +137,10 @@ class TooLarge(Exception):
     """The value has at least ``args[0]`` bytes."""
 
 
+class _TooManyParts(Exception):
+    """Encoding has reached its limit on work. The value may share its parts, or contain itself."""
+
+
 def encode(
     value: Any, classes: Classes, limit: int, check: Callable[[type], None]
 ) -> tuple[bytes, Any]:
@@ -159,6 +163,10 @@ def encode(
         ):  # An integer is huge, or a string has a surrogate.
             encoder = _Encoder(classes, limit, check, _SCALARS - {int, str})
             data = msgspec.msgpack.encode((classes.schema, node := encoder.node([value])))
+    except _TooManyParts:
+        if (size := minimum_size(value)) > limit:
+            raise TooLarge(size) from None
+        raise Inexact("it has too many parts, or contains itself") from None
     except RecursionError:
         raise Inexact("it is nested too deeply, or contains itself") from None
     if len(data) > limit:
@@ -211,7 +219,7 @@ class _Encoder:
         lengths = [*map(len, containers)]
         self._count(cells := sum(lengths))
         if cells > _MAX_CELLS:
-            raise Inexact("it has too many parts, or contains itself")
+            raise _TooManyParts
         return lengths
 
     def _shares(self, node: Node, values: Column) -> Node:
@@ -227,7 +235,7 @@ class _Encoder:
             return self._shares(("", values), values)
         self._nodes += 1
         if self._nodes > _MAX_NODES:
-            raise Inexact("it has too many parts, or contains itself")
+            raise _TooManyParts
         if self._depth >= MAX_DEPTH - 1:
             raise RecursionError
         self._depth += 1
