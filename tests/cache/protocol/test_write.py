@@ -210,8 +210,8 @@ async def test_uncacheable_saved_value_does_not_raise(make: Make, kind: str) -> 
     """An exception would suggest that the save failed."""
     api, source = make(), Source(kind)
     await api.get("k", source.load)
-    written = await api.write_through("k", 2**70, source.save)
-    assert (written.published, written.reason, source.value) == (False, "refused", 2**70)
+    written = await api.write_through("k", print, source.save)
+    assert (written.published, written.reason, source.value) == (False, "refused", print)
     written = await api.write_through("k", 8, Loader(kind, Loaded(8, revision=-1)).load)
     assert (written.published, written.reason) == (False, "refused")
     written = await api.write_around("k", Loader(kind, Loaded(8, revision=-1)).load)
