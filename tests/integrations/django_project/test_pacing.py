@@ -1,14 +1,18 @@
 """Write-behind under backpressure, in a Django transaction."""
 
+import contextlib
 import contextvars
+import sqlite3
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 
 from fencepost import Overloaded, Refused
+from fencepost._core.port import run_sync
 from fencepost._transactions import django as atomic
 from fencepost.cache import pacing
+from fencepost.cache.protocol import flush
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.likes import get_likes
 from integrations.django_project.forum.models import Photo
@@ -22,7 +26,7 @@ from integrations.django_project.transaction_site import (
     titles,
     write,
 )
-from support.backlog import pressed, values_in
+from support.backlog import FILLER, pressed, values_in
 from support.until import until_sync
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -167,3 +171,28 @@ def test_request_near_the_limit_waits_for_a_flusher_but_saves_only_afterwards(mo
     with failing_request():
         writer.set("key", "value")
     assert (waits, titles()) == ([[]], ["value"])
+
+
+@on_sqlite
+@pytest.mark.parametrize("recognized", [True, False], ids=["recognized", "control"])
+def test_lock_of_an_import_makes_no_dead_letter(tmp_path, monkeypatch, recognized):
+    """Between the parts of an import, other values are saved, which seems to blame this one."""
+    monkeypatch.setattr(flush, "OUTAGE_GRACE", 0.0)
+    if not recognized:
+        monkeypatch.setattr(flush, "_is_locked", lambda _: False)
+    importer, saver = (sqlite3.connect(tmp_path / "locked.db", timeout=0) for _ in range(2))
+
+    def save_many(batch):
+        if values_in(batch):
+            with connection.wrap_database_errors:
+                saver.execute("BEGIN IMMEDIATE")
+
+    writer = get_client().cache("drafts", shards=1).behind(save_many, gate=None, tries=1)
+    with contextlib.closing(importer), contextlib.closing(saver):
+        importer.execute("BEGIN IMMEDIATE")
+        writer.set("key", "value")
+        for key in "key", "other", "key":
+            writer.set("other", FILLER)
+            with contextlib.suppress(OperationalError):
+                run_sync(writer._journal.flush(0, [key]))
+    assert len(writer.dead_letters()) == (0 if recognized else 1)

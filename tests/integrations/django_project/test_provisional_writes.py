@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from django.core.cache import cache as django_cache
 from django.db import connection, transaction
 
 from fencepost import Client, RefreshRejected
@@ -350,3 +351,18 @@ def test_key_filled_in_by_hand_reaches_a_function_after_the_commit(path, in_call
             cache.invalidate(f"page:{path}")
         assert elsewhere(lambda: page(path) and cache.peek(page.key(path)).value) == "old"
     assert page(path) == "new"
+
+
+@on_sqlite
+@pytest.mark.parametrize("delete", ["delete", "adelete"])
+def test_django_cache_repeats_a_delete_although_a_callback_fails(delete):
+    with pytest.raises(ZeroDivisionError), transaction.atomic():  # noqa: PT012
+        transaction.on_commit(lambda: 1 / 0)
+        for key in "loaded", "set":
+            django_cache.delete(key) if delete == "delete" else async_to_sync(django_cache.adelete)(
+                key
+            )
+        elsewhere(lambda: django_cache.get_or_set("loaded", lambda: "old"))
+        django_cache.set("set", "new")
+        assert django_cache.get("loaded") == "old"
+    assert django_cache.get_many(["loaded", "set"]) == {"set": "new"}

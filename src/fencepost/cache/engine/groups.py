@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from fencepost._core.aio import AsyncPort, running_loop
 from fencepost._core.port import Port, run_sync
@@ -20,8 +20,8 @@ from fencepost._transactions import Step, Transaction, run_on
 from fencepost.cache.engine.targets import CLEAR_ALL, Target, Targets
 from fencepost.wire.owed import MAX_OWED
 
-if TYPE_CHECKING:
-    from fencepost.cache.engine.writes import Writes
+_Cache: TypeAlias = Any
+"""A ``Writes``, whose module imports this one."""
 
 
 @dataclass(slots=True)
@@ -33,7 +33,7 @@ class Invalidation:
         block: The name of its block on the server, once it has one.
     """
 
-    cache: Writes[Any]
+    cache: _Cache
     io: Port
     entries: dict[Target, int | None] = field(default_factory=dict)
     soft: set[Target] = field(default_factory=set)
@@ -45,7 +45,7 @@ _Stage: TypeAlias = Callable[[Invalidation], Coroutine[Any, Any, None]]
 
 def after(
     transactions: Sequence[Transaction],
-    cache: Writes[Any],
+    cache: _Cache,
     entries: Targets,
     *,
     hard: bool = True,
@@ -67,11 +67,11 @@ class _Waiting:
 
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
-        self._by_cache: dict[Writes[Any], Invalidation] = {}
+        self._by_cache: dict[_Cache, Invalidation] = {}
         self._revisions: list[tuple[Invalidation, Targets, list[Step]]] = []
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    def add(self, cache: Writes[Any], entries: Targets, hard: bool, steps: list[Step]) -> None:
+    def add(self, cache: _Cache, entries: Targets, hard: bool, steps: list[Step]) -> None:
         is_first = not self._by_cache
         own = self._by_cache.setdefault(cache, Invalidation(cache, cache._io))
         if len(own.entries) > MAX_OWED:  # A script may never end its session.
