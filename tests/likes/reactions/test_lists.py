@@ -85,7 +85,9 @@ def test_kind_matches_exactly_under_a_loose_collation(request, make_site, databa
 def test_pending_kind_that_the_column_cannot_store_fails_no_list(make_site, mariadb_url):
     site = make_site(mariadb_url, kind_type=sa.String(9, "latin1_bin"))
     site.insert((1, 7, "a"))
-    cache = site.open()
+    store = site.store()
+    store.check_tables = lambda: None  # 1.5.0 accepts such a kind.
+    cache = site.open(store)
     cache.preload()
     cache.react(1, 8, "🎉")
     assert cache.reactors_many([1]) == {1: {"a": [7], "🎉": [8]}}

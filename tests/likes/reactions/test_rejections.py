@@ -132,7 +132,8 @@ def test_change_that_a_policy_hides_is_not_confirmed(restricted, command):
     site.sql("ALTER TABLE reactions ENABLE ROW LEVEL SECURITY")
     site.sql("CREATE POLICY everything ON reactions USING (true)")
     site.sql(f"CREATE POLICY hide ON reactions AS RESTRICTIVE FOR {command} USING (who <> 7)")
-    for item, kind in ((1, 1), (2, None)):
+    named = None if command == "UPDATE" else 1  # The lone DELETE of a named kind needs no lock.
+    for item, kind in ((1, named), (2, None)):
         with pytest.raises(Refused, match="row-level security"):
             votes.unreact(item, 7, kind, durability="committed")
     assert votes.unreact(3, 8, durability="committed").changed
