@@ -35,7 +35,7 @@ def _collision(shards: ShardSet) -> str | None:
         return None
     for reference in _caches.keyrefs():  # This is a copy, so other threads can add entries.
         other = None if (cache := reference()) is None else _caches.get(cache)
-        if other is None or other.client is not shards.client or other.name == shards.name:
+        if other is None or other.endpoint is not shards.endpoint or other.name == shards.name:
             continue
         rows = other.adapter.owned_rows
         if rows is not None and own.collide(rows):
