@@ -1,6 +1,7 @@
 """The write-behind failure policy for each failure, driver and database, with and without a gate."""
 
 import asyncio
+import contextvars
 import inspect
 import random
 from functools import partial
@@ -318,8 +319,9 @@ async def test_value_waits_for_a_lock(app, case):
     await app.set(a="new")
     await app.reconnect(case)
     with app.admin.connect() as holder:
-        holder.exec_driver_sql("BEGIN")
-        holder.execute(sa.text(UPDATE), {"id": "a", "title": "held"})
+        other_request = contextvars.Context()
+        other_request.run(holder.exec_driver_sql, "BEGIN")
+        other_request.run(holder.execute, sa.text(UPDATE), {"id": "a", "title": "held"})
         assert "lock" in (await app.assert_waits("a")).lower()
         holder.exec_driver_sql("ROLLBACK")
     assert (await app.drain(), app.rows()) == ([], OLD | {"a": "new"})
