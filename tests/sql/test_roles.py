@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from fencepost import AsyncClient
+from fencepost import AsyncClient, Refused
 from fencepost.doctor.database import check_database
 from fencepost.jobs import outbox
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
@@ -149,7 +149,9 @@ def test_row_security_is_reported_only_while_it_limits_the_role(site):
     site.sql("CREATE POLICY flusher ON posts TO {} USING (true)")
     assert (site.check(), site.doctor()) == ("", [])
     site.sql("CREATE POLICY tenant ON posts AS RESTRICTIVE USING (id = 2)")
-    assert "security limits SELECT, UPDATE on posts" in site.check()
+    with pytest.raises(Refused, match="row-level security hides rows"):
+        site.check()
+    assert "security limits SELECT, UPDATE on posts" in site.caplog.text
     site.sql("ALTER ROLE {} BYPASSRLS")
     assert site.check() == ""
 
