@@ -6,6 +6,8 @@ import gc
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import create_engine, func, insert, select
@@ -14,6 +16,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from fencepost import Client, LockTimeout, Quorum
 from fencepost._core.aio import clock
+from fencepost._core.services import Stage, finish_all
 from fencepost.lock import transactions
 from fencepost.lock.protocol import KEPT
 from support.adapters.lock import renew_now
@@ -209,6 +212,64 @@ def test_kept_lock_outlasts_its_client(client, server_url, namespace, session):
     until_sync(lambda: owners(client)[0].endswith(KEPT))  # It is still renewed.
     session.commit()
     until_sync(lambda: not owners(client))
+
+
+@pytest.mark.parametrize("ends", [False, True])
+@pytest.mark.parametrize("closes", [False, True])
+def test_exit_frees_a_kept_lock(client, server_url, namespace, session, closes, ends):
+    with Client.from_url(server_url, namespace=namespace) as other:
+        with other.lock("x", ttl=600):
+            session.add(Payment())
+        if closes:
+            other.close()
+        if ends:
+            session.commit()
+        finish_all([Stage.RELEASE])
+        assert not owners(client)
+
+
+def in_a_method(client, service):
+    with client.lock("x", wait=0):
+        service.payments.session.add(Payment())
+
+
+def in_a_helper(client, service):
+    @contextlib.contextmanager
+    def locked():
+        with client.lock("x", wait=0):
+            yield
+
+    with locked():
+        service.payments.session.add(Payment())
+
+
+def decorated(client, service):
+    client.lock("x", wait=0)(lambda self: self.payments.session.add(Payment()))(service)
+
+
+@pytest.mark.parametrize("pay", [in_a_method, in_a_helper, decorated])
+def test_session_is_found_through_attributes(client, engine, session, pay):
+    class Lazy:
+        __class__ = __dict__ = property(lambda _: pytest.fail("a proxy was loaded"))
+
+    def service(session):
+        return SimpleNamespace(payments=SimpleNamespace(session=session), user=Lazy())
+
+    Context().run(pay, client, service(session))  # As a sync dependency of FastAPI does.
+    pay(client, service(session))
+    with Session(engine) as other, pytest.raises(LockTimeout):
+        pay(client, service(other))
+
+
+def test_nearest_session_counts(client, engine, session):
+    def pay(own, shared):
+        with client.lock("x", wait=0):
+            own.add(Payment())
+
+    shared = SimpleNamespace(session=session)
+    pay(session, shared)
+    with Session(engine) as other, pytest.raises(LockTimeout):
+        pay(other, shared)
 
 
 def test_floor_gets_a_new_token(client, session):

@@ -15,9 +15,9 @@ from __future__ import annotations
 import contextlib
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextvars import Context
-from types import FrameType
+from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, Final
 
 from fencepost import _transactions as transactions
@@ -38,6 +38,8 @@ _MARK_AFTER: Final = 0.5
 """Seconds until a kept lease is first renewed. Most transactions have ended by then."""
 _PATIENCE: Final = 10.0
 """Seconds that an endless wait lasts, if it may be part of a deadlock."""
+_PLAIN: Final = (GetSetDescriptorType, MemberDescriptorType)
+"""The kinds of ``__dict__`` that are not a proxy's property."""
 
 # Each use of these sets is atomic, because a lock could deadlock a signal handler.
 open_keeps: Final[set[_Keep]] = set()
@@ -216,10 +218,22 @@ def _release(lease: LeaseState, loop: Any) -> bool:
     return not failures
 
 
-def _sessions_in(values: Iterator[Any], session_class: type) -> list[object]:
+def _sessions_in(values: Iterable[Any], session_class: type, depth: int = 2) -> list[object]:
+    """Return the sessions among the values, or else the nearest ones, as ``self.orders.session``."""
     # Only types are examined, because a lazy proxy would load its target.
     found = [v.sync_session if hasattr(type(v), "sync_session_class") else v for v in values]
-    return [each for each in found if issubclass(type(each), session_class)]
+    if (sessions := [v for v in found if issubclass(type(v), session_class)]) or not depth:
+        return sessions
+    attributes = {id(each): each for value in found for each in _attributes(value)}
+    return _sessions_in(attributes.values(), session_class, depth - 1)
+
+
+def _attributes(value: object) -> list[object]:
+    for kind in () if issubclass(type(value), type | ModuleType) else type(value).__mro__:
+        if isinstance(own := vars(kind).get("__dict__"), _PLAIN):
+            with contextlib.suppress(AttributeError):  # A proxy written in C may have none.
+                return [*own.__get__(value).values()]
+    return []
 
 
 def _variables(frame: FrameType | None) -> Iterator[object]:
@@ -238,5 +252,6 @@ def _variables(frame: FrameType | None) -> Iterator[object]:
             return
         if not module.startswith(("fencepost.", "contextlib")):
             yield from (*frame.f_locals.values(), *map(frame.f_globals.get, names))
-            return
+            if frame.f_back is None or frame.f_back.f_globals is not vars(contextlib):
+                return  # It is not a context manager, which stands for its caller.
         frame = frame.f_back

@@ -27,7 +27,7 @@ from msgspec import Struct
 from fencepost._core import uwsgi
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread, FailureLog
-from fencepost._core.services import Service, Stage
+from fencepost._core.services import Service, Stage, of_process
 from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
 from fencepost.lock.lease import garbage
 from fencepost.lock.lease.scope import Scope
@@ -216,6 +216,7 @@ class LeaseRenewer(Service):
                 lease.renewal_error = "its client was closed"
                 self._held.pop(lease.attempt, None)
         if self._closes_when_idle:
+            of_process.add(self)
             self._thread.start()
             return
         with self._lock:
@@ -225,7 +226,10 @@ class LeaseRenewer(Service):
         self._transport.close()
 
     def at_exit(self) -> None:
-        """Wait briefly for pending cleanups when the process exits without closing its client."""
+        """Release the kept leases, whose transactions end now. Wait briefly for all cleanups."""
+        for lease in self.leases():
+            if lease.owner.endswith(KEPT) and lease._end_locally():  # noqa: SLF001
+                self.clean_up(AcquireCleanup(lease.target, lease.attempt), lease.ttl)
         if self._cleanups:
             self._exit_deadline = min(self._exit_deadline, clock() + self._timeout)
             self.settle(self._exit_deadline - clock())
@@ -256,6 +260,7 @@ class LeaseRenewer(Service):
             self._sweeper.start_if_due()
         delay = self._schedule()
         if delay is None and self._closes_when_idle:
+            of_process.discard(self)
             self._transport.close()
         return delay
 
