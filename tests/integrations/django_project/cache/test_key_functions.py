@@ -150,6 +150,38 @@ async def test_clear_keeps_to_its_key_prefix(make_cache, monkeypatch, own, other
         assert (pages.get("home", version=2), sessions.get("ann")) == (None, "signed in")
 
 
+def by_hash(key, prefix, version):
+    return hashlib.sha256(f"{prefix}:{version}:{key}".encode()).hexdigest()
+
+
+async def test_clear_with_a_key_function_ends_no_sessions_of_another_alias(configure, namespace):
+    def use(engine="cache", **options):
+        shared = {**settings.CACHES["default"], "KEY_FUNCTION": by_hash, "OPTIONS": {}}
+        configure(
+            SESSION_ENGINE=f"django.contrib.sessions.backends.{engine}",
+            SESSION_CACHE_ALIAS="sessions",
+            CACHES={
+                "default": {**shared, "OPTIONS": options},
+                "sessions": {**shared, "KEY_PREFIX": "sessions"},
+            },
+        )
+        return caches["default"], caches["sessions"]
+
+    pages, sessions = use()
+    sessions.set("ann", "signed in")
+    for clear in (pages.aclear, sync_to_async(pages.clear)):
+        with pytest.raises(Refused, match='add another "namespace"'):
+            await clear()
+    sessions.clear()
+    pages, sessions = use(namespace=f"{namespace}-pages")
+    sessions.set("ann", "signed in")
+    pages.set("home", "page")
+    pages.clear()
+    assert (pages.get("home"), sessions.get("ann")) == (None, "signed in")
+    use("cached_db")[0].clear()  # The database has these sessions too.
+    assert sessions.get("ann") is None
+
+
 CALLS = {
     "aadd": ("new", 1),
     "adecr": ("n",),
