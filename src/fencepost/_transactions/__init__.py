@@ -82,11 +82,14 @@ def around(io: Port, *, passed: bool = True) -> tuple[list[Transaction], list[Tr
 
 
 class Watch:
-    """Finds the transactions in which the caller writes from now on."""
+    """Finds the transactions in which the caller writes from now on.
+
+    Until it stops, it adds each SQLAlchemy connection that writes to ``written_to``.
+    """
 
     __slots__ = ("__weakref__", "_began", "_io", "_unflushed", "_usage")
 
-    def __init__(self, io: Port) -> None:
+    def __init__(self, io: Port, written_to: set[object] | None = None) -> None:
         self._io = io
         self._unflushed: dict[Transaction, object] = {}
         # Each lock has a watch, so search only if a session is open or a hook may be missing.
@@ -97,12 +100,13 @@ class Watch:
         self._began = tick()
         usage = self._usage = Usage()
         usage.watch = weakref.ref(self)
+        usage.written_to = written_to
         watching.set((*filter(_has_watch, watching.get()), usage))
 
     def stop(self) -> list[Transaction]:
         """Return those that are still open. From now on, they count as the caller's."""
         usage, began = self._usage, self._began
-        usage.is_complete = True
+        usage.is_complete, usage.written_to = True, None
         if tick() == began + 1 and not (_loaded and _loaded.live):  # Nobody has written.
             return []
         own, passed = around(self._io)

@@ -31,6 +31,8 @@ class Usage(dict["Transaction", bool]):
     is_complete = False
     watch: Callable[[], object]
     """A weak reference. The watch of a lock that is left to expire is never stopped."""
+    written_to: set[object] | None = None
+    """Collects the SQLAlchemy connections that have written, if the watch asks for them."""
 
 
 watching: Final[ContextVar[tuple[Usage, ...]]] = ContextVar("fencepost_watches", default=())

@@ -320,6 +320,9 @@ def _on_statement(context: Any, sent: str) -> None:
         record.has_locks = True
     else:
         writer.note_write()
+        for usage in watching.get():
+            if usage.written_to is not None:
+                usage.written_to.add(context.root_connection)
         record.last_write = writer.last_write
         record.first_write = record.first_write or statement
         record.changed = record.changed or changes_rows(statement)

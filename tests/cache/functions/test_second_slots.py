@@ -1,10 +1,16 @@
 """Calls that share a key keep their own results, and each change of the key covers all of them."""
 
 import asyncio
+import enum
+import functools
 import gc
 import itertools
+import logging
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from zoneinfo import ZoneInfo
 
 import flask
 import pydantic
@@ -17,6 +23,7 @@ from fencepost._core.aio import clock
 from fencepost.cache import Loaded, NearOptions, SourceView
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.functions import inputs
+from fencepost.cache.functions.keys import FunctionKeys
 from support.until import until_sync
 
 
@@ -70,9 +77,10 @@ def test_control_slot_without_the_token_survives_an_invalidation(cache, monkeypa
 
 
 @pytest.mark.parametrize("options", [{}, {"near": NearOptions()}])
-def test_arguments_that_print_alike_keep_their_results(client, options):
+@pytest.mark.parametrize("key", [None, "show:{value}"])
+def test_arguments_that_print_alike_keep_their_results(client, options, key):
     cache = client.cache("app", beta=0, **options)
-    show = cache.cached()(lambda value: repr(value))
+    show = cache.cached(key)(lambda value: repr(value))
     values = [
         42,
         "42",
@@ -85,9 +93,66 @@ def test_arguments_that_print_alike_keep_their_results(client, options):
         "1.5",
         {"a": 1, "b": 2},
         {"b": 2, "a": 1},
+        {"a": "1", "b": 2},
+        {"a": "x,b=y", "b": "z"},
+        {"a": "x", "b": "y,b=z"},
+        ["a", "b"],
+        ["a,b"],
+        [""],
+        [],
+        *enum.Enum("Id", {"NUMBER": 42, "TEXT": "42"}),
+        datetime(2020, 1, 1, tzinfo=UTC),
+        datetime(2020, 1, 1, tzinfo=UTC, fold=1),
+        datetime(2020, 1, 1, tzinfo=ZoneInfo("Europe/London")),
     ]
     assert [*map(show, values * 3)] == [*map(repr, values * 3)]
     assert cache.stats()["loads"] == len(values)
+
+
+@pytest.mark.parametrize(
+    "make", [lambda n: [f"a{n}"], lambda n: {"page": n}, lambda n: datetime(2020, 1, n, tzinfo=UTC)]
+)
+def test_calls_with_ordinary_arguments_share_the_work_on_their_digest(make):
+    keys = FunctionKeys(lambda value: None, None, {})
+    assert keys.shape([make(1)]) == keys.shape([make(2)])
+
+
+THROTTLED = """
+import functools
+
+def throttle(function, last=last, factor=factor):
+    @functools.wraps(function)
+    def wrapper():
+        nonlocal last
+        last += 1
+        return function() * factor
+    return wrapper
+
+@cache.cached()
+@throttle
+def price():
+    return next(numbers)
+"""
+
+
+def test_state_of_a_decorator_changes_no_digest_but_its_setting_does(cache):
+    numbers = itertools.count(1)
+
+    def in_new_process(**names):
+        exec(THROTTLED, scope := {"__name__": "shop", "cache": cache, "numbers": numbers, **names})
+        return scope["price"]()
+
+    assert in_new_process(last=0.5, factor=1) == in_new_process(last=7.5, factor=1) == 1
+    assert in_new_process(last=0.5, factor=10) == 20
+
+
+def test_captured_logger_and_pattern_are_recognized_in_every_process():
+    def describe(*held):
+        return inputs.of_function(functools.partial(max, *held), captures=True)[2:]
+
+    parts = describe(logging.getLogger("shop"), re.compile("a"))
+    assert not any(isinstance(part, inputs.Identity) for part in parts[-2:])
+    assert parts != describe(logging.getLogger("shop"), re.compile("a", re.IGNORECASE))
 
 
 def test_units_of_numpy_keep_their_results(cache):

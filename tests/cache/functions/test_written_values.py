@@ -2,6 +2,7 @@
 
 import uuid
 from dataclasses import dataclass
+from typing import Literal, NewType
 
 import pytest
 import sqlalchemy as sa
@@ -112,6 +113,41 @@ def test_write_reaches_only_the_database_and_the_closure_that_key_was_given(cach
 
     cache.set(closure("a").key(), "written")
     assert [closure("b")(), closure("a")()] == ["b", "written"]
+
+
+@pytest.mark.parametrize("form", ["key", "by hand", "session=", "complete"])
+def test_write_through_reaches_only_the_database_that_it_saved_to(
+    cache, open_client, tmp_path, form
+):
+    engines = [sa.create_engine(f"sqlite:///{tmp_path}/{n}", poolclass=sa.NullPool) for n in "ab"]
+    acme, globex = map(Session, engines)
+    session = (lambda db, year: db[0]) if form == "session=" else None
+    sales = cache.cached("sales:{year}", session=session, complete_key=form == "complete")(
+        lambda db, year: "loaded"
+    )
+
+    def save(value):
+        with engines[0].begin() as connection:
+            connection.exec_driver_sql("CREATE TABLE sales (year INT)")
+
+    if form == "key":
+        assert cache.write_through(sales.key(year=1), "written", save).published
+    else:
+        assert open_client().cache("app").write_through("sales:1", "written", save).published
+    with acme, globex:
+        results = [sales([each], 1) for each in (globex, acme) * 2]
+    assert results == ["written" if form == "complete" else "loaded", "written"] * 2
+
+
+@pytest.mark.parametrize("hint", [NewType("Zip", str), Literal["7", "8"]])
+def test_parameter_with_another_spelling_of_one_type_gets_a_written_value(cache, hint):
+    def city(code):
+        return "loaded"
+
+    city.__annotations__["code"] = hint
+    cached = cache.cached("city:{code}")(city)
+    cache.set(cached.key("7"), "written")
+    assert cached("7") == "written"
 
 
 def test_write_from_a_process_without_the_function_is_a_hit(cache, open_client):
