@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 from fencepost._context import ClientContext
@@ -16,6 +17,7 @@ from fencepost.jobs.options import QueueOptions
 from fencepost.jobs.protocol import MAX_BATCH, Added, NewJob, QueueContext, batch_length
 from fencepost.observe.jobs import JobSent
 
+_moves: Final = attrgetter("moves")
 _CLOCK_ERROR_MS: Final = 50
 _SEND_KEPT_MS: Final = 600_000  # Rows yield to a send for this long; see _add.lua.
 _MAY_RUN: Final = (
@@ -62,7 +64,7 @@ class QueueBinding:
         timeout = self.client.wire_options.timeout
         advice = _MAY_RUN
         sent_by_ms = None
-        if any(job.moves for job in jobs):
+        if any(map(_moves, jobs)):
             advice = _DEBOUNCED_MAY_RUN
             jobs = [_as_direct(job) if job.moves else job for job in jobs]
             # Without a connection, the server's clock is unknown, and the send counts from its arrival.

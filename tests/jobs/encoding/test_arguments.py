@@ -43,6 +43,16 @@ class Patch(pydantic.BaseModel):
     internal: int = pydantic.Field(0, exclude=True)
 
 
+class Line(pydantic.BaseModel):
+    discount: float = 0  # Pydantic does not convert a default.
+    extras: dict = {}
+
+
+@dataclass
+class Basket:
+    line: Line
+
+
 class Download(pydantic.BaseModel):
     url: pydantic.HttpUrl
     target: Path
@@ -97,6 +107,7 @@ def test_arguments_and_results_keep_value_type_and_zone(client, annotation, valu
     [
         (Booking, GroupBooking(INDIA, 3)),
         (Patch, Patch(internal=7)),
+        (Line, Line()),
         (pydantic.BaseModel, Patch(at=INDIA, internal=7)),
         (list[pydantic.BaseModel] | None, [Patch(name="a")]),
     ],
@@ -110,6 +121,30 @@ def test_subclasses_and_excluded_or_unset_fields_arrive_unchanged(client, annota
     assert getattr(received[0], "model_fields_set", None) == getattr(
         value, "model_fields_set", None
     )
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent", "expected"),
+    [
+        (list[Patch], [Patch(internal=7), {"name": "a"}], [Patch(internal=7), Patch(name="a")]),
+        (list[Patch], (Patch(internal=7), {"name": "a"}), [Patch(internal=7), Patch(name="a")]),
+        (Basket, {"line": Line()}, Basket(Line())),
+    ],
+)
+def test_plain_data_is_converted_beside_an_object_that_stays_whole(
+    client, annotation, sent, expected
+):
+    received = []
+    task = echo_task(client, annotation, received)
+    task.send(sent)
+    task.queue.worker().run(burst=True)
+    assert repr(received) == repr([expected])
+    assert received == [expected]
+
+
+def test_refusal_names_the_part_that_needs_an_annotation(client):
+    with pytest.raises(Refused, match="a UUID in argument 'value'"):
+        echo_task(client, Line, []).send(Line(extras={"id": UUID(int=1)}))
 
 
 @pytest.mark.parametrize(

@@ -115,6 +115,8 @@ def test_renamed_field_keeps_its_value_under_an_alias(client):
         (lambda post, urgent, everyone=False: [urgent, everyone], (), [True, False]),
         (lambda post, everyone=False, urgent=False: [urgent, everyone], (), [True, False]),
         (lambda post, *, urgent: [urgent], (), [True]),
+        (lambda *, urgent, post: [urgent], (), [True]),
+        (lambda: "ran", ["post", "urgent"], "ran"),
         (lambda *args: args, (), [1, True]),
         (lambda post, everyone=False: [everyone], ["urgent"], [False]),
         (lambda post, everyone=False: [everyone], (), "dead"),

@@ -12,7 +12,10 @@ _REST: Final = "*"
 
 
 class Positions:
-    """The names of a function's positional parameters, which a sender stores with each job."""
+    """The names of a function's positional parameters, which a sender stores with each job.
+
+    A function that takes only ``*args`` has no names to store or to compare.
+    """
 
     def __init__(self, parameters: Iterable[Parameter]) -> None:
         self._names = [
@@ -20,9 +23,8 @@ class Positions:
             for each in parameters
             if each.kind <= each.VAR_POSITIONAL
         ]
-        if self._names == [_REST]:
-            self._names = []
-        self._all = " ".join(self._names)
+        self._has_names = self._names != [_REST]
+        self._all = " ".join(self._names) if self._has_names else ""
         self._stored = {count: " ".join(self._names[:count]) for count in range(len(self._names))}
 
     def names(self, count: int) -> str:
@@ -31,7 +33,7 @@ class Positions:
 
     def have_moved(self, stored: str, count: int) -> bool:
         """Return whether the sender had other parameters in those positions."""
-        return stored != self._stored.get(count, self._all) and "" not in (stored, self._all)
+        return stored != self._stored.get(count, self._all) and stored != "" and self._has_names
 
     def by_name(
         self, stored: str, args: list[Any], kwargs: dict[str, Any]
@@ -48,3 +50,6 @@ class Positions:
                 f"the job was sent to the parameters ({', '.join(names)}), which moved"
             )
         return args[:kept], dict(zip(names[kept:], args[kept:], strict=True)) | kwargs
+
+
+UNNAMED: Final = Positions([Parameter("args", Parameter.VAR_POSITIONAL)])
