@@ -2,7 +2,7 @@
 
 import contextlib
 import datetime as dt
-import gc
+import enum
 import ipaddress
 import sys
 import threading
@@ -13,7 +13,7 @@ from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -205,13 +205,17 @@ class Plain(list):
 
 def test_other_process_finds_only_the_data_classes_that_it_has_imported(monkeypatch):
     stored = [Codec().encode(value) for value in (Point(1), Finalized(), Plain())]
+    url = Codec().encode(pydantic.HttpUrl("https://example.com"))
     assert Codec().decode(*stored[1]) == Finalized()  # The control: this process has stored one.
     monkeypatch.setattr(classes, "_stored", {})
     assert Codec().decode(*stored[0]) == Point(1)
+    assert type(Codec().decode(*stored[2])) is Plain
+    assert type(Codec().decode(*url)) is pydantic.HttpUrl
+    with pytest.raises(Undecodable):
+        Codec().decode(*stored[1])
     monkeypatch.delitem(sys.modules, Point.__module__)
-    for each in stored:
-        with pytest.raises(Undecodable):
-            Codec().decode(*each)
+    with pytest.raises(Undecodable):
+        Codec().decode(*stored[0])
     assert Point.__module__ not in sys.modules
 
 
@@ -230,17 +234,71 @@ def test_two_classes_with_one_name_are_not_confused():
         Codec().encode([first(1), second(1)])
 
 
-@pytest.mark.parametrize("enabled", [True, False])
-def test_large_value_leaves_the_garbage_collector_as_it_was(monkeypatch, enabled):
-    monkeypatch.setattr(by_column, "_LARGE_BYTES", 0)
-    (gc.enable if enabled else gc.disable)()
-    try:
-        assert_kept([Point(1)])
-        with pytest.raises(Undecodable):
-            Codec().decode("c", msgspec.msgpack.encode([b"", ["unknown"]]))
-        assert gc.isenabled() == enabled
-    finally:
-        gc.enable()
+RAN = []
+
+
+class Lenient(enum.Enum):
+    ONE = 1
+
+    @classmethod
+    def _missing_(cls, value):
+        RAN.append(value)
+
+
+class Pair(NamedTuple("Pair", [("a", int)])):
+    def __new__(cls, *args):
+        RAN.append(args)
+
+    hook = property(fset=lambda self, value: RAN.append(value))
+
+
+@dataclass
+class Hooked:
+    hook = property(fset=lambda self, value: RAN.append(value))
+
+
+class TemporaryPath(str):
+    __slots__ = ()
+
+    def __del__(self):
+        RAN.append("finalizer")
+
+
+class Proxy:
+    def __getattribute__(self, name):
+        RAN.append(name)
+        return object.__getattribute__(self, name)
+
+
+def instance(cls, content, attributes):
+    return ["instance", classes.Classes(Any).name(cls), content, ["", [attributes]]]
+
+
+ONE, LAYOUT = ["", [1]], classes._layout(TemporaryPath)
+HOOKS = {
+    "enum": ["enum", classes.Classes(Any).name(Lenient), [0], ["", [2]]],
+    "enum as an instance": instance(Lenient, ["", [2]], {}),
+    "constructor": instance(Pair, ONE, {}),
+    "property of a tuple": instance(Pair, ["tuple", [1], ONE], {"hook": 1}),
+    "property of a record": instance(Hooked, ONE, {"hook": 1}),
+    "finalizer": ["instance", ["TemporaryPath", "", LAYOUT, True], ["", ["a"]], ["", [{}]]],
+    "proxy": ["instance", ["proxy", f"{__name__}.proxy", b"", False], ONE, ["", [{}]]],
+}
+
+
+@pytest.mark.parametrize("case", HOOKS)
+def test_damaged_entry_runs_no_hook_of_a_class(monkeypatch, case):
+    monkeypatch.setitem(globals(), "proxy", Proxy())
+    RAN.clear()
+    with contextlib.suppress(Undecodable):
+        Codec().decode("c", msgspec.msgpack.encode([b"", HOOKS[case]]))
+    assert not RAN
+    assert_kept(Lenient.ONE)
+
+
+def test_scalar_with_slots_is_not_stored_without_them():
+    with pytest.raises(Unstorable, match="cannot be rebuilt"):
+        Codec().encode(type("Tagged", (str,), {"__slots__": ("tag",)})("a"))
 
 
 def wrapped(tag, depth, node):

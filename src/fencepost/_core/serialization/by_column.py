@@ -17,7 +17,6 @@ import decimal
 import enum
 import fractions
 import functools
-import gc
 import ipaddress as ip
 import pathlib
 import sys
@@ -31,7 +30,6 @@ from typing import Any, Final
 
 import msgspec
 
-from fencepost._core import platforms
 from fencepost._core.serialization import instances, orm_rows
 from fencepost._core.serialization.classes import Classes
 from fencepost._core.serialization.columns import Inexact, UnstorableAttribute
@@ -48,7 +46,6 @@ MAX_DEPTH: Final = 200
 _MAX_NODES: Final = 100_000
 _MAX_CELLS: Final = 2**23
 _CELLS_PER_BYTE: Final = 16
-_LARGE_BYTES: Final = 2**20
 _FEW_FIELDS: Final = 32
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _FIELDS_SET: Final = "__pydantic_fields_set__"
@@ -424,7 +421,10 @@ def _distinct(values: Column, key: Callable[[Any], Any] = id) -> tuple[list[int]
 
 
 def _resembles_a_builtin(value: Any) -> bool:
-    """Return whether a value is a mapping that is no dict, or is like one of pendulum's dates."""
+    """Return whether a value is a mapping but no dict, a scalar with slots, or like pendulum's dates."""
+    cls: Any = type(value)
+    if _slots(cls) and issubclass(cls, (*instances.SCALAR_BASES,)):
+        return True
     return isinstance(value, Mapping) or to_standard(value) is not None
 
 
@@ -452,48 +452,24 @@ def _slots(cls: Any) -> list[Any]:
     return [slot for _, slot in sorted(members.items()) if type(slot) is types.MemberDescriptorType]
 
 
-_pausing: Final[set[object]] = set()
-"""The decoders that have paused the garbage collector. A forked child lacks their threads."""
-
-
-def _resume_collector() -> None:
-    if _pausing:
-        _pausing.clear()
-        gc.enable()
-
-
-platforms.register_at_fork(after_in_child=_resume_collector)
-
-
 class _Decoder:
     """Converts the nodes of one value back. ``size`` is the number of its bytes."""
 
     def __init__(self, classes: Classes, size: int) -> None:
         self._classes = classes
         self._cells = _CELLS_PER_BYTE * size
-        self._is_large = size > _LARGE_BYTES
         self._depth = 0
         self._records: Column = []
         self._links: Column = []
 
     def value(self, node: Node) -> Any:
         """Return the only value of a node, or raise ValueError."""
-        # The collector would scan a large value again and again while it grows, which for ORM rows
-        # takes twice as long as building them.
-        pauses = self._is_large and gc.isenabled()
         try:
-            if pauses:
-                _pausing.add(self)
-                gc.disable()
             (value,) = self.column(node)
             if self._links:
                 orm_rows.set_relationships(self._links)
         except Exception as error:  # An application's __hash__ may raise anything.
             raise ValueError(f"malformed value: {error!r}") from error
-        finally:
-            if pauses:
-                gc.enable()
-                _pausing.discard(self)
         return value
 
     def column(self, node: Node) -> Column:
@@ -573,7 +549,12 @@ class _Decoder:
     def _read_enum(self, _: str, name: Any, places: list[int], members: Node) -> Column:
         if not issubclass(cls := self._classes.find(name), enum.Enum):
             raise TypeError(f"{cls.__name__} is not an enum")
-        return [*_pick([*map(cls, self.column(members))], places)]
+        values = self.column(members)
+        if cls._missing_.__module__ != "enum":  # The class's own hook must not get stored data.
+            known = [member.value for member in cls.__members__.values()]
+            if not all(map(known.__contains__, values)):
+                raise ValueError(f"{cls.__name__} has no such member")
+        return [*_pick([*map(cls, values)], places)]
 
     def _read_result(self, _: str, tag: str, places: list[int], names: Any, cells: Node) -> Column:
         factories = [orm_rows.result_row_factory(tag, tuple(each)) for each in names]
@@ -585,7 +566,8 @@ class _Decoder:
         ]
 
     def _read_instance(self, _: str, name: Any, contents: Node, attributes: Node) -> Column:
-        cls = self._classes.find(name)
+        if _is_record(cls := self._classes.find(name)) or issubclass(cls, enum.Enum):
+            raise TypeError(f"{cls.__name__} has another kind of node")
         return [*instances.build(cls, self.column(contents), self.column(attributes))]
 
     def _read_record(self, tag: str, name: Any, number: int, places: Any, *state: Any) -> Column:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import hashlib
+import inspect
 import sys
 import weakref
 from typing import Any, Final
@@ -13,6 +14,7 @@ import msgspec
 
 from fencepost._core.serialization.call_keys import function_name
 from fencepost._core.serialization.hints import declared_types, field_names, fields_fingerprint
+from fencepost._core.serialization.instances import SCALAR_BASES, is_pydantic_url
 
 Name = tuple[str, str, bytes, bool]
 """A class's qualified name, its dotted name, a hash of its fields, and whether the type declares it."""
@@ -70,11 +72,15 @@ class Classes:
             candidates = self._declared - {Any} | {str}
             while candidates:
                 if matches := [cls for cls in candidates if cls.__qualname__ == qualname]:
-                    if len(matches) == 1:
+                    if len(matches) == 1 and self._may_build(matches[0]):
                         self._by_name[qualname] = matches[0]
                     break
                 candidates = {sub for cls in candidates for sub in type.__subclasses__(cls)}
         return self._by_name.get(qualname)
+
+    def _may_build(self, cls: type) -> bool:
+        """Return false for a string with a finalizer, such as a temporary path, unless it is declared."""
+        return cls in self._declared or not (issubclass(cls, str) and hasattr(cls, "__del__"))
 
 
 def _imported(qualname: str, dotted: str) -> Any:
@@ -82,17 +88,21 @@ def _imported(qualname: str, dotted: str) -> Any:
     for module in (dotted.removesuffix(f".{qualname}"), "__main__"):
         found: Any = sys.modules.get(module)
         for part in qualname.split("."):
-            found = getattr(found, "__dict__", {}).get(part)  # getattr() could import a module.
-        if isinstance(found, type) and _only_holds_data(found) and function_name(found) == dotted:
+            found = inspect.getattr_static(found, part, None)  # A module or a proxy may be lazy.
+        if (
+            issubclass(type(found), type)
+            and _only_holds_data(found)
+            and function_name(found) == dotted
+        ):
             return found
     return None
 
 
 def _only_holds_data(cls: Any) -> bool:
-    """Return whether a class is a record or an enum, and runs no code when it is built or freed."""
+    """Return whether a class holds only data, and runs no code when it is built or freed."""
     if hasattr(cls, "__del__") or (
         issubclass(cls, msgspec.Struct) and hasattr(cls, "__post_init__")
     ):
         return False
-    is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
-    return is_named_tuple or issubclass(cls, enum.Enum) or field_names(cls) is not None
+    is_builtin = issubclass(cls, (enum.Enum, tuple, list, set, dict, *SCALAR_BASES))
+    return is_builtin or is_pydantic_url(cls) or field_names(cls) is not None

@@ -67,7 +67,7 @@ def build(cls: Any, contents: Column, attributes: Column) -> Column:
 
 
 def _build_instance(cls: Any, content: Any, attributes: dict[str, Any]) -> Any:
-    if issubclass(cls, enum.Enum) or _is_pydantic_url(cls):
+    if issubclass(cls, enum.Enum) or is_pydantic_url(cls):
         return cls(content)
     if issubclass(cls, msgspec.Struct):
         fields = {name: attributes[stored] for name, stored in _struct_names(cls)}
@@ -78,6 +78,9 @@ def _build_instance(cls: Any, content: Any, attributes: dict[str, Any]) -> Any:
         for field, value in fields.items():
             msgspec.structs.force_setattr(struct, field, value)
         return struct
+    instance: Any
+    if not issubclass(cls, type(content)):
+        raise TypeError(f"{cls.__name__} cannot be rebuilt")
     if type(content) in (*SCALAR_BASES, tuple):
         try:
             instance = type(content).__new__(cls, content)
@@ -88,8 +91,8 @@ def _build_instance(cls: Any, content: Any, attributes: dict[str, Any]) -> Any:
         base.__init__(instance, content)
     else:
         raise TypeError(f"{cls.__name__} cannot be rebuilt")
-    for attribute, value in attributes.items():
-        object.__setattr__(instance, attribute, value)
+    if attributes:  # An assignment could run a property.
+        instance.__dict__.update(attributes)
     return instance
 
 
@@ -99,7 +102,7 @@ def _split_instance(value: Any) -> tuple[Any, dict[str, Any]]:
     attributes = dict(getattr(value, "__dict__", {}))
     if isinstance(value, enum.Enum):
         return value.value, {}
-    if _is_pydantic_url(cls):
+    if is_pydantic_url(cls):
         return str(value), {}
     if isinstance(value, msgspec.Struct):
         return None, {stored: getattr(value, name) for name, stored in _struct_names(cls)}
@@ -148,5 +151,6 @@ def as_plain(content: Any, attributes: dict[str, Any]) -> Any:
     return fields | (attributes.get("__pydantic_extra__") or {})
 
 
-def _is_pydantic_url(cls: type) -> bool:
+def is_pydantic_url(cls: type) -> bool:
+    """Return whether a class is one of pydantic's URLs, which are built from their text."""
     return cls.__module__.startswith("pydantic") and hasattr(cls, "unicode_string")
