@@ -332,10 +332,11 @@ def test_row_is_converted_before_it_is_pickled(row, typed):
     assert written(list[Public], [row], typed, format="pickle", secret="s" * 16) == ([ANN], False)
 
 
-def test_edit_of_a_pickled_row_raises(row):
+def test_commit_after_the_edit_of_a_pickled_row_raises(session, row):
     copy, _ = written(type(row), row, format="pickle", secret="s" * 16)
-    with pytest.raises(Refused, match=r"User\.name cannot be changed"):
-        copy.name = "Anna"
+    copy.name = "Anna"
+    with pytest.raises(Refused, match=r"change to \w*User\.name"):
+        session.commit()
 
 
 def test_only_a_value_that_had_rows_is_searched_for_the_state_of_its_request(row):

@@ -2,7 +2,7 @@
 
 Check this module when one of them is updated. Each function says what it does without its attribute.
 ``orm_rows`` also relies on the names under which SQLAlchemy keeps its state in a mapped object, and
-``detached_rows`` on the method that each change of an attribute calls.
+``detached_rows`` on the method that each change of an attribute calls, and on what ``merge()`` reads.
 """
 
 from __future__ import annotations
@@ -36,12 +36,17 @@ def session_serial() -> int:
 
 def open_sessions() -> list[Any]:
     """Return the sessions that are in a transaction, or else none."""
+    return [session for session in all_sessions() if session.in_transaction()]
+
+
+def all_sessions() -> list[Any]:
+    """Return the sessions of this process, or else none."""
     try:
         sessions = sys.modules["sqlalchemy.orm.session"]._sessions.valuerefs()  # noqa: SLF001
     except (AttributeError, KeyError):
         return []
     found = [reference() for reference in sessions]
-    return [session for session in found if session is not None and session.in_transaction()]
+    return [session for session in found if session is not None]
 
 
 def connections_of(session: Any) -> dict[Any, bool]:
@@ -223,8 +228,28 @@ def is_mirrored(value: Any) -> bool:
         for owner in getattr(value, "__dict__", {}).get("_parents", ())
     ):
         return True
-    frames = itertools.islice(traceback.walk_stack(sys._getframe()), 10)  # noqa: SLF001
-    return any(frame.f_code.co_name.startswith("emit_backref") for frame, _ in frames)
+    return is_called_by("emit_backref")
+
+
+def is_called_by(prefix: str) -> bool:
+    """Return whether one of the nearest callers is a function of SQLAlchemy with such a name."""
+    return any(
+        frame.f_code.co_name.startswith(prefix)
+        for frame in _sqlalchemy_frames(sys._getframe(), 11)  # noqa: SLF001
+    )
+
+
+def is_in_scoped_session() -> bool:
+    """Return whether a method of a scoped session has caused the current event, or else false."""
+    frames = [*_sqlalchemy_frames(sys._getframe(), 20)]  # noqa: SLF001
+    if greenlet := sys.modules.get("greenlet"):  # An AsyncSession's caller is in the parent.
+        frames += _sqlalchemy_frames(getattr(greenlet.getcurrent().parent, "gr_frame", None), 5)
+    return any(frame.f_globals["__name__"].endswith(".scoping") for frame in frames)
+
+
+def _sqlalchemy_frames(frame: Any, limit: int) -> list[Any]:
+    stack = itertools.islice(traceback.walk_stack(frame), limit) if frame else ()
+    return [each for each, _ in stack if each.f_globals.get("__name__", "")[:11] == "sqlalchemy."]
 
 
 # Flask

@@ -4,6 +4,7 @@ import datetime as dt
 import enum
 import pickle
 import uuid
+from dataclasses import make_dataclass
 from decimal import Decimal
 from typing import Any
 
@@ -133,9 +134,24 @@ def copy(request, session):
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_edit_that_no_commit_would_save_raises(copy, edit):
-    with pytest.raises(Refused, match=r"Product\.(details|parts) cannot be changed.*session\.get"):
-        EDITS[edit](copy)
+def test_commit_that_would_drop_an_edit_raises_once(session, copy, edit):
+    EDITS[edit](copy)
+    with pytest.raises(Refused, match=r"change to Product\.(details|parts).*session\.get"):
+        session.commit()
+    session.commit()
+    saved = session.get(Product, 1)
+    assert (saved.details, saved.parts) == ({}, [])
+
+
+@pytest.mark.parametrize("edit", ["column", "mutable column", "collection"])
+@pytest.mark.parametrize("attach", ["merge", "add"])
+def test_edited_copy_can_be_merged_or_added(session, copy, edit, attach):
+    EDITS[edit](copy)
+    getattr(session, attach)(copy)
+    session.commit()
+    session.expunge_all()
+    saved = session.get(Product, 1)
+    assert saved.details or saved.parts
 
 
 @pytest.mark.parametrize("edit", ["column", "mutable column", "collection"])
@@ -165,6 +181,14 @@ def test_pickle_of_a_copy_does_not_name_fencepost(session):
     data = pickle.dumps(round_trip(Book, session.get(Book, 1)))
     assert b"RebuiltState" not in data
     assert pickle.loads(data).id == 1
+
+
+@pytest.mark.parametrize("make_codec", [annotated, Codec])
+def test_enum_of_numbers_becomes_the_field_of_a_dataclass(make_codec):
+    schema = make_dataclass("Schema", [("size", Size), ("details", list[Size])])
+    row = Product(1, Size.SMALL, {}, [])
+    vars(row)["details"] = [Size.SMALL]
+    assert round_trip(schema, row, make_codec) == schema(Size.SMALL, [Size.SMALL])
 
 
 def test_result_mappings_keep_their_class(session):

@@ -2,7 +2,7 @@
 
 ``codec`` chooses a format, and ``values`` checks what msgpack does to a value. ``by_column`` keeps the
 types that msgpack would change, and ``exact`` does so for data that every release must read. Both use
-``classes``, ``instances``, ``orm_rows`` and ``columns``. ``detached_rows`` refuses edits of a rebuilt row.
+``classes``, ``instances``, ``orm_rows`` and ``columns``. ``detached_rows`` follows edits of a rebuilt row.
 ``hints`` resolves annotations, and ``call_keys`` builds a key from a call's arguments.
 ``partial_rows`` finds what an ORM row lacks. ``dates`` has the classes that a frozen clock replaces.
 ``addresses`` represents URLs and IP addresses in a key. ``declared_rows`` keeps a row's undeclared

@@ -136,6 +136,8 @@ class _Encoder:
     def _row_entries(self, cls: Any, rows: Column) -> Iterable[Any]:
         fields = [name for name in field_names(cls) or () if not name.startswith("__")]
         persistent, attributes = orm_rows.split_all([*rows], fields)
+        for row in rows:  # A flusher or a job gets the edit.
+            orm_rows.settle_edit(getattr(row, orm_rows.STATE))
         if hasattr(cls, "model_validate"):
             for row, state in zip(rows, attributes, strict=True):
                 state.update(instances.model_state(row))

@@ -10,7 +10,9 @@ import functools
 import operator
 import sys
 import types
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextvars import ContextVar
 from itertools import repeat
 from typing import Any, Final
 
@@ -24,12 +26,27 @@ from fencepost._core.serialization.partial_rows import (
 )
 
 STATE: Final = "_sa_instance_state"
+EDIT: Final = "fencepost_edit"
 RESULT_ROWS: Final = {
     "Row": ("sqlalchemy", "Row"),
     "Record": ("asyncpg", "Record"),
     "sqlite3.Row": ("sqlite3", "Row"),
 }
 _BOOKKEEPING: Final = ("_sa_", "_AssociationProxy")
+given_session: Final[ContextVar[Any]] = ContextVar("fencepost_session", default=lambda: None)
+"""A weak reference to the session of the latest cached call that had one."""
+
+
+def note_session(database: Any) -> None:
+    """Remember the session of a cached call, whose commit answers for edits of the result."""
+    if hasattr(type(database), "merge"):
+        given_session.set(weakref.ref(database))
+
+
+def settle_edit(state: Any) -> None:
+    """Let commits ignore the edit of a rebuilt row, because something else will save it."""
+    if edit := vars(state).pop(EDIT, None):
+        edit.is_settled = True
 
 
 def mapper_of(cls: Any) -> Any:
@@ -232,7 +249,7 @@ def fill(rows: list[Any], saved: Iterable[bool], attributes: Iterable[Any]) -> l
     key_names = [mapper.get_property_by_column(column).key for column in mapper.primary_key]
     key_class = mapper.identity_key_from_primary_key(())[0]
     trackers = undocumented.mutable_trackers(mapper)
-    related = []
+    related, given = [], given_session.get()
     for row, is_saved, stored in zip(rows, saved, attributes, strict=True):
         names = tuple(stored)
         if links:
@@ -248,6 +265,7 @@ def fill(rows: list[Any], saved: Iterable[bool], attributes: Iterable[Any]) -> l
                 make_transient_to_detached(row)
             state.__class__ = RebuiltState
             state.fencepost_stored = names
+            state.fencepost_session = given
     return related
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from fencepost import _transactions as transactions
+from fencepost._core.serialization.orm_rows import note_session
 from fencepost.cache.views.view import SourceView
 from fencepost.errors import Refused
 
@@ -74,4 +75,5 @@ def view_of(session: object) -> SourceView:
             "session must be an SQLAlchemy session or connection, or a SourceView, "
             f"got {kind.__name__}"
         )
+    note_session(session)
     return factory(session)
