@@ -2,10 +2,12 @@
 
 import pytest
 import sqlalchemy as sa
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session
 
-from fencepost import AsyncClient
+from fencepost import AsyncClient, Client
 from fencepost.likes import AsyncSqlLikes, LikeStatus, SqlLikes
 from fencepost.likes.following import writes
 from fencepost.likes.sql.mapping.counts import Counts
@@ -170,13 +172,81 @@ def test_same_tables_in_another_database_are_not_followed(site, client, tmp_path
 
 @pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
 def test_same_tables_in_another_schema_are_not_followed(site, client):
-    attach(client, site)
+    likes = attach(client, site)
     with site.engine.begin() as connection:
         connection.exec_driver_sql("CREATE SCHEMA archive")
     other = Site(str(site.engine.url.update_query_dict({"options": "-csearch_path=archive"})))
     other.click(1, 3)
     assert other.counters() == [0, 0]
     other.engine.dispose()
+
+    likes.like(2, 4, durability="behind")
+    separate = sa.create_engine(site.engine.url, poolclass=sa.NullPool)
+    for engine, schema, user in [
+        (separate, "public", 1),
+        (separate, "archive", 2),
+        (site.engine, "archive", 4),
+    ]:
+        with Session(engine) as session, session.begin():
+            session.execute(sa.text(f"SET LOCAL search_path = {schema}"))
+            session.delete(session.get(site.User, user))
+    assert likes.status(2, 4) == LikeStatus(True, 502)
+
+
+@on_sqlite
+def test_caches_of_one_name_with_other_rows_are_both_followed(site, client, server_url, namespace):
+    likes = attach(client, site, where={"value": 1})
+    with Client.from_url(server_url, namespace=f"{namespace}-other") as other:
+        other.likes("posts", store=site.store(where={"value": 2}), **OPTIONS)
+        site.click(1, 1, liked=False)
+    assert counts(site, likes) == [501, 502]
+
+
+@on_sqlite
+def test_text_that_only_compares_a_count_does_not_write_it(site, client):
+    likes = attach(client, site)
+    with site.engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE posts SET id = id WHERE count = 0")
+        connection.execute(unlike(site, 1))
+    assert counts(site, likes) == [501, 501]
+
+
+@on_sqlite
+def test_migration_may_precede_the_like_table(site, client):
+    attach(client, site)
+    with site.engine.begin() as connection:
+        with Operations.context(MigrationContext.configure(connection)) as op:
+            op.drop_table("likes")
+            assert connection.execute(sa.delete(site.User).filter_by(id=4)).rowcount == 1
+        with pytest.raises(sa.exc.OperationalError, match="no such table"):
+            connection.execute(sa.delete(site.User).filter_by(id=3))
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+@pytest.mark.parametrize("mode", ["create_savepoint", "rollback_only"])
+def test_session_of_a_test_that_rolls_back_moves_counts_at_its_commits(site, client, mode):
+    attach(client, site)
+    with site.engine.connect() as connection:
+        connection.begin()
+        with Session(connection, join_transaction_mode=mode) as session:
+            session.get(site.Post, 1).count = 12
+            session.commit()
+            for user, expected in (1, 11), (2, 10):
+                session.delete(session.get(site.User, user))
+                session.commit()
+                assert session.get(site.Post, 1).count == expected
+    assert site.counters() == [502, 502]
+
+
+@on_sqlite
+@pytest.mark.parametrize(("given", "kept"), [({"id": 2}, True), ({}, False)])
+def test_item_keeps_its_likes_only_if_it_is_inserted_again(site, client, given, kept):
+    likes = attach(client, site)
+    likes.like(2, 3, durability="behind")
+    with site.engine.begin() as connection:  # SQLite ignores the foreign key.
+        connection.execute(sa.delete(site.Post).filter_by(id=2))
+        assert connection.execute(sa.insert(site.Post).values(given)).inserted_primary_key == (2,)
+    assert [likes.status(2, user).liked for user in (1, 2, 3)] == [kept] * 3
 
 
 async def test_sync_script_beside_an_async_cache(site, database_url, server_url, namespace):

@@ -9,7 +9,7 @@ import os
 import re
 import threading
 from collections.abc import Callable, Iterable
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Any, Final, cast
 
 from sqlalchemy import Column, Connection, Engine, Table, text
@@ -25,10 +25,11 @@ from fencepost.likes.store import Id
 from fencepost.sql.connections.engines import database_of
 
 log = logging.getLogger("fencepost.likes")
-_IDENTITY: Final = {
-    "postgresql": "SELECT current_database()::text, extract(epoch FROM pg_postmaster_start_time())"
-    "::text, to_regclass(:table)::oid::text",
-    "mysql": "SELECT @@hostname, @@port, @@datadir, COALESCE(:schema, DATABASE())",
+Identity = tuple[Any, ...]
+_IDENTITY: Final = {  # The server, and the table's place in it.
+    "postgresql": "SELECT extract(epoch FROM pg_postmaster_start_time())::text, "
+    "concat_ws(' ', current_database(), to_regclass(:table)::oid)",
+    "mysql": "SELECT CONCAT_WS(' ', @@hostname, @@port, @@datadir), COALESCE(:schema, DATABASE())",
 }
 _lock: Final = threading.Lock()
 _followers: list[Follower] = []  # It is replaced, because other threads iterate over it.
@@ -47,15 +48,22 @@ def follow(engine: LikeEngine, user: Column[Any] | None = None, bind: Any = None
         _followers = [*others, Follower(engine, user, bind)]
 
 
-def followers_of(sql: str, connection: Connection) -> list[Follower]:
-    """Return one follower for each like cache that a write may concern in that database."""
-    found: dict[str, Follower] = {}
-    for each in _followers:
-        if each.search(sql) and not each.engine.client.closed:
-            # A process can have both APIs for one cache. Two followers would move each count twice.
-            is_usable = each.name not in found or each.engine.waits.is_async == can_await()
-            if is_usable and each.has_database(connection):
-                found[each.name] = each
+def followers_of(sql: str) -> list[Follower]:
+    """Return the followers that a write may concern, in whichever database."""
+    return [each for each in _followers if each.search(sql) and not each.engine.client.closed]
+
+
+def in_database(
+    followers: Iterable[Follower], connection: Connection, *, deletes: bool
+) -> list[Follower]:
+    """Return one follower for each like cache whose tables a connection reaches."""
+    found: dict[object, Follower] = {}
+    identity = cache(partial(_identity, connection))
+    for each in followers:
+        # A process can have both APIs for one cache. Two followers would call its hook twice.
+        is_usable = each.key not in found or each.engine.waits.is_async == can_await()
+        if is_usable and each.has_database(connection, identity, deletes=deletes):
+            found[each.key] = each
     return [*found.values()]
 
 
@@ -69,7 +77,14 @@ class Follower:
         self._store = store = cast("Any", engine.shards.store)
         self.tables = cast("LikeTables", engine.shards.adapter.tables)
         self._sql: Engine = getattr(store.engine, "sync_engine", None) or store.engine
-        self._is_own = {} if bind is None else {database_of(bind): True}
+        self._given_address = None if bind is None else database_of(bind)
+        self._is_own: dict[object, bool] = {}
+
+    @cached_property
+    def key(self) -> object:
+        """A value that is equal for the same like cache of another client."""
+        where = frozenset((column.name, str(value)) for column, value in self.tables.where.items())
+        return self.name, self.tables.likes.name, where
 
     @cached_property
     def user(self) -> Column[Any] | None:
@@ -95,33 +110,49 @@ class Follower:
         names = [tables.likes, *(tables.counts.columns if tables.counts else ())]
         written = "|".join(re.escape(each.name) for each in names)
         deleted = "|".join(re.escape(each.table.name) for each in self.cascades.columns)
-        return re.compile(rf"(?s)\b({written})\b|\bDELETE\b.*\b({deleted})\b").search
+        inserted = rf"\bINTO \S*{re.escape(tables.items.name)}\b"
+        return re.compile(rf"(?s)\b({written})\b|\bDELETE\b.*\b({deleted})\b|{inserted}").search
 
-    def has_database(self, connection: Connection) -> bool:
-        """Return whether a connection reaches the store's tables, whatever its address is."""
-        address, own = database_of(connection), database_of(self._sql)
-        if connection.engine.pool is self._sql.pool:
+    def has_database(
+        self, connection: Connection, identity: Callable[[Table], Identity], *, deletes: bool
+    ) -> bool:
+        """Return whether a connection reaches the store's tables.
+
+        Its address does not tell. A database has several, and tenants can differ in a ``search_path``.
+        The store's own engine is trusted, unless the write ``deletes`` items or users. Taking those
+        of another tenant for the store's would remove its likes.
+        """
+        engine, address, own = connection.engine, database_of(connection), database_of(self._sql)
+        is_sqlite = _vendor(connection) == "sqlite"
+        if engine.pool is self._sql.pool and (is_sqlite or address != own):
             return address == own  # Only their schemas can differ.
-        if connection.engine.url.database in (None, "", ":memory:") and own == address:
-            return connection.dialect.name != "sqlite"
-        if address != own and address not in self._is_own:
-            try:
-                self._is_own[address] = self._compare(connection)
-            except (SQLAlchemyError, OSError):  # As if the store's engine is async, and this not.
-                return connection.engine.url.database == self._sql.url.database
-        return address == own or self._is_own[address]
-
-    def _compare(self, connection: Connection) -> bool:
-        """Ask both databases who they are."""
+        if engine is self._sql and not deletes:
+            return True
         if _vendor(connection) != _vendor(self._sql):
             return False
-        if _vendor(connection) == "sqlite":
-            paths = (each.url.database or "" for each in (connection.engine, self._sql))
-            return len({os.path.realpath(path.removeprefix("file:")) for path in paths}) == 1
-        if self._sql.dialect.is_async and not can_await():
-            raise OSError("the store's engine needs an event loop")
-        with self._sql.connect() as own:
-            return _identity(own, self.tables.likes) == _identity(connection, self.tables.likes)
+        if is_sqlite:
+            paths = [(each.url.database or ":memory:") for each in (engine, self._sql)]
+            files = {os.path.realpath(path.removeprefix("file:")) for path in paths}
+            return address == self._given_address or (len(files) == 1 and ":memory:" not in paths)
+        if can_await() or not self._sql.dialect.is_async:
+            with contextlib.suppress(
+                SQLAlchemyError, OSError, self._sql.dialect.loaded_dbapi.Error
+            ):
+                # Several servers can share an address. That of a creator() names no database.
+                is_same = address == self._given_address or (address == own and engine.url.database)
+                return self._is_at(identity(self.tables.likes), on_any_server=bool(is_same))
+        return address == self._given_address or engine.url.database == self._sql.url.database
+
+    def _is_at(self, identity: Identity, *, on_any_server: bool) -> bool:
+        if (key := (identity, on_any_server)) not in self._is_own:
+            pool = self._sql.pool.recreate()  # The caller may hold the last connection of the pool.
+            try:
+                with Connection(self._sql, pool.connect()) as connection:
+                    own = _identity(connection, self.tables.likes)
+            finally:
+                pool.dispose()
+            self._is_own[key] = own == identity or (on_any_server and own[1] == identity[1])
+        return self._is_own[key]
 
     def update_cache(self, items: set[Id], users: set[Id], changed: set[Id] | None) -> None:
         """Apply deletions to Redis, and drop the ``changed`` items. None stands for every item."""
@@ -167,7 +198,7 @@ def _vendor(bind: Any) -> str:
     return str(bind.dialect.name).replace("mariadb", "mysql")
 
 
-def _identity(connection: Connection, table: Table) -> tuple[Any, ...]:
+def _identity(connection: Connection, table: Table) -> Identity:
     schema = connection.schema_for_object(table)
     quote = connection.dialect.identifier_preparer.quote
     names = {"schema": schema, "table": ".".join(map(quote, filter(None, (schema, table.name))))}

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, event, select
+from sqlalchemy.orm import Session
 
 from fencepost._transactions import Step, Transaction
-from fencepost._transactions.sqlalchemy import of_connection
+from fencepost._transactions.sqlalchemy import current, of_connection
 from fencepost.likes.following.followers import Follower
 from fencepost.likes.sql.mapping.lookup import ids_in
 from fencepost.likes.sql.mapping.tables import LikeTables
@@ -69,8 +70,15 @@ class Account:
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
+        self.postponed: list[Callable[[], None]] = []
         self._deleted: defaultdict[tuple[int, Any], list[tuple[Like, Step]]] = defaultdict(list)
         self._claimed: dict[Like, Step] = {}
+
+    def catch_up(self) -> None:
+        """Do the work that could have waited for the commit."""
+        postponed, self.postponed = self.postponed, []
+        for work in postponed:
+            work()
 
     def note_deleted(self, likes: Iterable[Like], step: Step) -> None:
         """Remember deleted likes. The ORM deletes them before their item or user."""
@@ -113,6 +121,12 @@ class Ledger:
         # A session that has only joined the transaction may be a test's, whose connection never commits.
         for transaction in {own.writer(), own.owner or own} - self._awaited:
             self._awaited.add(transaction)
+            if (
+                transaction is not own
+                and own.owner is None
+                and (session := transaction.user()) is not None
+            ):
+                event.listen(session, "after_commit", _after_guest_commit)
             transaction.after_end(partial(self._after_end, transaction))
         entry = Entry(self.savepoints.step())
         self.accounts[follower].entries.append(entry)
@@ -122,16 +136,18 @@ class Ledger:
         """Add the likes to each count that nothing else in the transaction has written."""
         self._may_have_committed = True
         for follower, account in self.accounts.items():
+            with own_statements():
+                account.catch_up()
             tables, entries = follower.tables, account.live()
             counted = {item for entry in entries for item in entry.counted}
             added = [like for entry in entries for like in entry.added]
             removed = [like for entry in entries for like in entry.removed]
+            before = {item: n for entry in reversed(entries) for item, n in entry.stored.items()}
             for entry in entries:
-                entry.added, entry.removed = [], []
+                entry.added, entry.removed, entry.counted, entry.stored = [], [], set(), {}
             if tables.counts is None or None in counted:
                 continue
             deltas = tables.deltas(added, removed)
-            before = {item: n for entry in reversed(entries) for item, n in entry.stored.items()}
             with own_statements():
                 now = lock_items(connection, tables, deltas.keys() - counted)
                 # A trigger, or SQL text, has written the others.
@@ -169,6 +185,14 @@ def lock_items(connection: Connection, tables: LikeTables, items: Iterable[Id]) 
         return dict(tables.counts.read(connection, [*items]))
     query = select(tables.item).order_by(tables.item).with_for_update(key_share=True)
     return dict.fromkeys(ids_in(connection, query, tables.item, sorted(items)))
+
+
+def _after_guest_commit(session: Session) -> None:
+    if (record := current(session)) and not session.in_nested_transaction():
+        for joined in record.connections:
+            connection = joined.user()
+            if connection and joined.is_open and joined.owner is None and not joined.is_real:
+                ledger_of(connection).move_counts(connection)
 
 
 def _before_commit(connection: Connection, *_: object) -> None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import sys
 from collections.abc import Callable
 from functools import partial
-from itertools import product
 from typing import Any, Final
 
 from sqlalchemy import Connection
@@ -13,7 +14,7 @@ from sqlalchemy import Connection
 from fencepost._core import sql_limits
 from fencepost._transactions.sqlalchemy import autocommits
 from fencepost.likes.following import writes
-from fencepost.likes.following.followers import followers_of
+from fencepost.likes.following.followers import followers_of, in_database
 from fencepost.likes.following.ledger import is_own, ledger_of, own_statements
 from fencepost.likes.following.statements import writes_in
 from fencepost.sql.connections import events
@@ -36,10 +37,15 @@ def _examine(context: Any, sql: str) -> None:
     if _is_savepoint(sql):
         ledger_of(connection).savepoints.note_statement(context.statement)
     # A statement can run in several batches.
-    elif "post_exec" not in vars(context) and (followers := followers_of(sql, connection)):
+    elif "post_exec" not in vars(context) and (followers := followers_of(sql)):
+        found = writes_in(context)
+        plans = {each: work for each in followers if (work := writes.plan(each, found))}
+        if not plans or _is_migrating(connection):
+            return
         with own_statements():
-            found = product(followers, writes_in(context))
-            parts = [part for pair in found for part in writes.follow(*pair)]
+            deletes = any(writes.deleted_keys(each, write) for each in plans for write in found)
+            followers = in_database(plans, connection, deletes=deletes)
+            parts = [start() for each in followers for start in plans[each]]
             _advance(parts)
             _advance(parts)
         # No event follows the last batch.
@@ -64,6 +70,13 @@ def _after_statement(context: Any, finish: Callable[[], None], parts: list[write
 def _advance(parts: list[writes.Stages]) -> None:
     for part in parts:
         next(part, None)
+
+
+def _is_migrating(connection: Connection) -> bool:
+    """Return whether Alembic runs a migration, whose tables need not be those of the store yet."""
+    with contextlib.suppress(KeyError, NameError, AttributeError):  # There is none.
+        return sys.modules["alembic.op"].get_bind() is connection
+    return False
 
 
 def _is_fenceposts(connection: Connection) -> bool:

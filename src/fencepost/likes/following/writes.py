@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
 from typing import Any, Final
 
-from sqlalchemy import ClauseElement, Column, Delete, Update, delete, false, or_, select
+from sqlalchemy import ClauseElement, Column, Delete, Insert, Update, delete, false, or_, select
 
 from fencepost._core.iterables import batches
 from fencepost.likes.following.followers import Follower, as_ids
-from fencepost.likes.following.ledger import Entry, Like, ledger_of, lock_items
+from fencepost.likes.following.ledger import Account, Entry, Like, ledger_of, lock_items
 from fencepost.likes.following.statements import UNKNOWN, Write, is_incomplete
 from fencepost.likes.sql.mapping.lookup import equals, has_value, ids_in, rows_in
 from fencepost.likes.sql.writing.rows import call_hook
@@ -26,19 +27,28 @@ _LISTED: Final = 400  # Ids per IN list.
 Stages = Iterator[None]
 
 
-def follow(follower: Follower, write: Write) -> list[Stages]:
+def plan(follower: Follower, writes: Iterable[Write]) -> list[Callable[[], Stages]]:
     """Return the work for a statement. Each part pauses after its reads, and before the statement."""
-    tables, work = follower.tables, []
-    if write.is_on(tables.likes):
-        work.append(_Work(follower, write).edit())
-    if isinstance(write.statement, Delete):
-        if keys := [each for each in follower.cascades.columns if write.is_on(each.table)]:
-            work.append(_Work(follower, write).deletion(keys))
-    elif tables.counts is not None and _writes_counts(follower, write):
-        items = write.named(tables.item.name) or [UNKNOWN]
-        entry = ledger_of(write.connection).add(write.connection, follower)
-        entry.counted = {None} if is_incomplete(items) else as_ids(items, tables.item_ids.kind)
+    tables = follower.tables
+    work: list[Callable[[], Stages]] = []
+    for write in writes:
+        if write.is_on(tables.likes):
+            work.append(_Work(follower, write).edit)
+        if keys := deleted_keys(follower, write):
+            work.append(partial(_Work(follower, write).deletion, keys))
+        elif tables.counts is not None and _writes_counts(follower, write):
+            work.append(_Work(follower, write).count)
+        if isinstance(write.statement, Insert) and write.is_on(tables.items):
+            account = ledger_of(write.connection).accounts.get(follower)
+            if account and account.postponed and not write.named(tables.item.name):
+                work.append(_Work(follower, write).new_item)
     return work
+
+
+def deleted_keys(follower: Follower, write: Write) -> list[Column[Any]]:
+    """Return the id columns of the items, the users or their parents that a write deletes."""
+    columns = follower.cascades.columns if isinstance(write.statement, Delete) else ()
+    return [each for each in columns if write.is_on(each.table)]
 
 
 def _writes_counts(follower: Follower, write: Write) -> bool:
@@ -48,7 +58,8 @@ def _writes_counts(follower: Follower, write: Write) -> bool:
     if isinstance(write.statement, Update):
         return write.is_on(tables.items) and write.assigns(columns)
     names = "|".join(re.escape(column.name) for column in columns)
-    assignment = rf"(?is)\b{re.escape(tables.items.name)}\b.*\b(SET|UPDATE)\b.*\b({names})\W?\s*="
+    target = rf"(\bSET|\bUPDATE|,)\s*[^\s=(]*\b({names})\W?\s*="  # Not a comparison after WHERE.
+    assignment = rf"(?is)\b{re.escape(tables.items.name)}\b.*{target}"
     if write.is_on(tables.items):
         values = [value for column in columns for value in write.named(column.name)]
         if any(value and value is not UNKNOWN for value in values):
@@ -65,7 +76,22 @@ class _Work:
         self._write = write
         self._connection = write.connection
         self._ledger = ledger_of(write.connection)
-        self._account = self._ledger.accounts[follower]
+
+    @cached_property
+    def _account(self) -> Account:
+        return self._ledger.accounts[self._follower]
+
+    def count(self) -> Stages:
+        """Follow a write of counts, which the commit must then leave alone."""
+        items = self._write.named(self._tables.item.name) or [UNKNOWN]
+        entry = self._ledger.add(self._connection, self._follower)
+        entry.counted = {None} if is_incomplete(items) else self._items(items)
+        yield
+
+    def new_item(self) -> Stages:
+        """Follow an insert without an id, for which SQLite can choose that of a deleted item."""
+        self._account.catch_up()
+        yield
 
     def edit(self) -> Stages:
         """Follow a write of like rows, by comparing them before and after it."""
@@ -128,6 +154,8 @@ class _Work:
         own_users = set() if user is None else direct.get(user, set())
         items = own_items | reached[tables.item]
         users = set() if user is None else own_users | reached[user]
+        if users:  # The hook may read each item that it is given.
+            self._account.catch_up()
         # A flush locks items before it checks their users. The same order avoids a deadlock.
         self._lock(entry, items | {like[0] for like in self._likes_of(users, lock=False)})
         self._existing(user, users)
@@ -148,7 +176,13 @@ class _Work:
         # A row can survive, as when a trigger moves it or the database ignores the foreign key.
         gone = items - self._existing(tables.item, items)
         self._remove_users(entry, users - self._existing(user, users), liked, without=gone)
-        self._remove_items(entry, gone)  # The hook may read each item that it is given.
+        entry.changed |= gone
+        if gone:  # An import may insert them again.
+            self._account.postponed.append(partial(self._remove_missing, entry, gone))
+
+    def _remove_missing(self, entry: Entry, items: set[Id]) -> None:
+        if not entry.step.is_undone:
+            self._remove_items(entry, items - self._existing(self._tables.item, items))
 
     def _remove_items(self, entry: Entry, items: set[Id]) -> list[Like]:
         entry.items |= items

@@ -128,3 +128,23 @@ def test_item_from_a_replica_is_accepted(set_up, answer, named):
     tenant.set(answer)
     get_likes("posts").like(Post.objects.using("acme").get(), 1, durability="committed")
     assert saved() == [[1], []]
+
+
+def test_pages_do_not_make_a_router_pin_their_reads(set_up, configure):
+    pins = []
+
+    class Pinning:
+        def db_for_read(self, model, **hints):
+            return "acme"
+
+        def db_for_write(self, model, **hints):
+            pins.append(model)
+            return "default"
+
+    set_up({"posts": POSTS})
+    configure(DATABASE_ROUTERS=[Pinning()])
+    likes = get_likes("posts")
+    likes.preload([1])
+    pins.clear()
+    [post] = likes.attach(Post.objects.all(), 1)
+    assert (post.like_status.count, pins) == (0, [])

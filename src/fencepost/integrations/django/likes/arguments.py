@@ -49,13 +49,23 @@ class Arguments:
             )
 
     def _routed(self, item: object) -> str:
+        """Ask about a write once per replica, because a router may then pin the request's reads."""
+        using, replicas = self._schema.using, self._schema.replicas
+        if (replica := self._ask("db_for_read", item)) in replicas:
+            return using
+        alias = self._ask("db_for_write", item) or using
+        if replica and alias == using:
+            replicas.add(replica)
+        return alias
+
+    def _ask(self, method: str, item: object) -> str | None:
         """Ask the routers. Without an answer, Django's own method would name an item's replica."""
         for each in router.routers:
             hints = {"instance": item} if isinstance(item, models.Model) else {}
             with contextlib.suppress(Exception):  # A router may need a request, or lack the method.
-                if alias := each.db_for_write(self._schema.model, **hints):
+                if alias := getattr(each, method)(self._schema.model, **hints):
                     return str(alias)
-        return self._schema.using
+        return None
 
     def item(self, item: Any) -> Any:
         """Return an item's id."""
