@@ -191,6 +191,12 @@ def test_enum_of_numbers_becomes_the_field_of_a_dataclass(make_codec):
     assert round_trip(schema, row, make_codec) == schema(Size.SMALL, [Size.SMALL])
 
 
+def test_uuid_becomes_text_only_for_a_field_of_text():
+    for kind, expected in ((str | None, str(uuid.UUID(int=1))), (Any, uuid.UUID(int=1))):
+        schema = make_dataclass("Schema", [("id", kind)])
+        assert round_trip(schema, Shelf(id=uuid.UUID(int=1)), Codec).id == expected
+
+
 def test_result_mappings_keep_their_class(session):
     rows = session.execute(sa.select(Shelf.id)).mappings().all()
     copy = round_trip(list[dict], rows)
