@@ -11,7 +11,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from fencepost import AsyncClient
+from fencepost import AsyncClient, Client
 from fencepost import _transactions as transactions
 from fencepost._transactions import sqlalchemy as adapter
 from fencepost.cache import Loaded
@@ -106,7 +106,9 @@ def test_value_that_was_loaded_before_the_commit_is_removed(cache, engine, sessi
 @pytest.mark.parametrize("followed", [True, False], ids=["followed", "control"])
 def test_rollback_on_each_database(cache, database_url, monkeypatch, followed):
     if not followed:
-        monkeypatch.setattr(transactions.Watch, "stop", lambda _: [])
+        monkeypatch.setattr(
+            transactions.Watch, "stop", lambda watch: setattr(watch, "has_sent", True) or []
+        )
     engine = create_shop(database_url)
     with Session(engine) as session:
         cache.write_through(1, 59, lambda _: session.execute(CHANGE))
@@ -209,7 +211,9 @@ def test_session_of_a_concurrent_request_is_left_alone(cache, session):
     "earlier", [lambda session: None, SAVES["statement"], set_price], ids=["none", "sent", "unsent"]
 )
 @pytest.mark.parametrize("commits", [False, True], ids=["only reads", "commits and reads"])
-def test_save_that_leaves_nothing_of_its_own_stays_cached(cache, session, caplog, earlier, commits):
+def test_save_is_cached_unless_it_may_rely_on_an_earlier_write(
+    cache, session, caplog, earlier, commits
+):
     def save():
         if commits:
             session.execute(CHANGE)
@@ -218,10 +222,11 @@ def test_save_that_leaves_nothing_of_its_own_stays_cached(cache, session, caplog
             session.get(Product, 2)
 
     earlier(session)
-    assert write_revision(cache, save).published
+    relies_on_earlier = earlier in (SAVES["statement"], set_price) and not commits
+    assert write_revision(cache, save).published != relies_on_earlier
     assert not session.dispatch.after_transaction_end.listeners
     session.rollback()
-    assert (cache.peek(1).value, caplog.messages) == (59, [])
+    assert (cache.peek(1) is None, caplog.messages) == (relies_on_earlier, [])
 
 
 def add_many(session):
@@ -341,7 +346,7 @@ PLACES = [in_connection, in_joined_session, in_session, in_rolled_back_connectio
 def test_save_is_followed_to_the_end_of_its_connection(cache, engine, place):
     def write(user):
         assert cache.write_through(1, 59, lambda _: user.execute(CHANGE)).reason == "uncommitted"
-        cache.set(1, 49)
+        assert cache.get(1, lambda: stored(engine)) == 49
 
     place(engine, write)
     assert cache.peek(1) is None
@@ -352,7 +357,7 @@ def test_joined_session_lasts_until_its_connection_commits(cache, client, engine
         with Session(connection) as session:
             write_revision(cache, lambda: set_price(session))
             session.commit()
-        cache.set(1, 49)
+        cache.get(1, lambda: 49)
         assert floor(cache, client) is None
     assert (cache.peek(1), floor(cache, client)) == (None, 2)
 
@@ -401,7 +406,7 @@ def test_invalidation_before_the_write_is_repeated(cache, engine, place, how):
 def test_session_of_a_dependency_repeats_an_invalidation_if_it_writes(cache, session, writes_later):
     product = contextvars.Context().run(session.get, Product, 1)
     cache.invalidate(1)
-    cache.set(1, 49)
+    cache.get(1, lambda: 49)
     if writes_later:
         product.price = 59
     contextvars.Context().run(session.commit)
@@ -417,12 +422,68 @@ def test_revision_of_an_invalidation_waits_for_the_commit(cache, client, session
     assert floor(cache, client) == expected
 
 
+@pytest.mark.parametrize("in_worker", [True, False], ids=["worker", "another request"])
+async def test_thread_that_still_has_its_context(cache, session, in_worker):
+    context = contextvars.Context()
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(context.run, session.execute, CHANGE).result()
+        cache.invalidate(1)
+        cache.get(1, lambda: 49)
+        ending = contextvars.Context() if in_worker else context
+        thread.submit(ending.run, session.commit).result()
+    assert (cache.peek(1) is None) == in_worker
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+@pytest.mark.parametrize("writes", [True, False])
+def test_value_that_is_set_after_its_invalidation_stays(cache, session, writes, end):
+    session.execute(CHANGE) if writes else session.get(Product, 1)
+    cache.invalidate(1, 2, 3)
+    cache.set(1, "code")
+    cache.set_many({2: "code", 3: "code"})
+    contextvars.Context().run(cache.refresh, 3, lambda: "old")
+    getattr(session, end)()
+    stays = end == "commit" or not writes
+    assert [cache.peek(key) is not None for key in (1, 2, 3)] == [stays, stays, False]
+
+
+def test_session_that_only_reads_keeps_what_it_sets_after_a_clear(cache, session):
+    price = session.get(Product, 1).price
+    cache.clear()
+    cache.set(1, price)
+    session.close()
+    assert cache.peek(1).value == 49
+
+
+def test_closed_clients_take_turns_at_the_commit(session, server_url, namespace, monkeypatch):
+    session.execute(CHANGE)
+    for key in range(3):
+        with Client.from_url(server_url, namespace=namespace) as client:
+            client.cache("prices").invalidate(key)
+    sizes, send = [], groups._send_together
+    monkeypatch.setattr(
+        groups, "_send_together", lambda part: sizes.append(len(part)) or send(part)
+    )
+    session.commit()
+    assert sizes == [1, 1, 1]
+
+
+@pytest.mark.parametrize("is_changed", [True, False])
+def test_loader_uses_a_helper_on_the_connection_of_a_session(cache, session, is_changed):
+    with Session(session.connection(), autoflush=False) as helper:
+        product = helper.get(Product, 1)
+        if is_changed:
+            product.price = 59
+        cache.get(1, lambda: helper.query(Product).first().price)
+    assert (cache.peek(1) is None) == is_changed
+
+
 def test_soft_invalidation_stays_soft(client, session):
     cache = client.cache("soft", ttl=3600, stale=3600)
     session.execute(CHANGE)
     cache.invalidate(1, 2, hard=False)
     cache.invalidate(2)
-    cache.set_many({1: 49, 2: 49})
+    contextvars.Context().run(cache.set_many, {1: 49, 2: 49})
     session.commit()
     assert (cache.peek(1).status, cache.peek(2)) == ("stale", None)
 

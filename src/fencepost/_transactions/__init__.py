@@ -24,7 +24,7 @@ from fencepost._core.port import Port
 from fencepost._transactions import django
 from fencepost._transactions.base import Step, Transaction, Usage, tick, watching
 
-__all__ = ["Step", "Transaction", "Watch", "around", "of_caller", "run_on", "track"]
+__all__ = ["Step", "Transaction", "Watch", "around", "of_caller", "of_others", "run_on", "track"]
 _LOOP_WAIT: Final = 1.0
 _has_watch: Final = methodcaller("watch")
 _loaded: Any = None
@@ -81,16 +81,31 @@ def around(io: Port, *, passed: bool = True) -> tuple[list[Transaction], list[Tr
     return own, [each for each in adapter.passed() if each not in own] if passed else []
 
 
+def of_others() -> list[Transaction]:
+    """Return the passed transactions, and those that a coroutine cannot yet tell from passed ones.
+
+    A worker thread keeps its context for a moment after it has woken the coroutine that awaited it.
+    """
+    if not (_loaded and _loaded.live):
+        return []
+    found: list[Transaction] = _loaded.in_threads() if running_loop() else _loaded.passed()
+    return found
+
+
 class Watch:
     """Finds the transactions in which the caller writes from now on.
 
     Until it stops, it adds each SQLAlchemy connection that writes to ``written_to``.
+
+    Attributes:
+        has_sent: Whether ``stop()`` has found a statement that writes, even a committed one.
     """
 
-    __slots__ = ("__weakref__", "_began", "_io", "_unflushed", "_usage")
+    __slots__ = ("__weakref__", "_began", "_io", "_unflushed", "_usage", "has_sent")
 
     def __init__(self, io: Port, written_to: set[object] | None = None) -> None:
         self._io = io
+        self.has_sent = False
         self._unflushed: dict[Transaction, object] = {}
         # Each lock has a watch, so search only if a session is open or a hook may be missing.
         if _thread.modules != len(sys.modules) or (_loaded and _loaded.live):
@@ -117,7 +132,8 @@ class Watch:
             used += passed
         found = [each for each in used if each.has_written_since(began)]
         # Nothing shows who has changed a row, so a caller that has sent no write is suspected of it.
-        if not any([*usage.values()]):
+        self.has_sent = any([*usage.values()])
+        if not self.has_sent:
             found += [each for each in own if isinstance(each.unflushed(), int)]
             used += [each for each in passed if each.last_claim < began]
         found += [

@@ -63,12 +63,13 @@ class Transaction:
         last_write: The ``tick()`` of its last statement that may have written, or 0.
         last_claim: The ``tick()`` at which it has last moved to another context.
         failure: The error that its caller gets after the end.
+        is_marked: Whether ``invalidate_on_commit()`` has declared it a writer.
     """
 
     committed: bool | None = None
     last_write = last_claim = 0
     failure: Exception | None = None
-    _has_steps = _has_work = False
+    is_marked = _has_steps = _has_work = False
     _pid: int
 
     @property

@@ -42,15 +42,15 @@ _MAX_COMPARED: Final = 100
 class _Claim:
     """A context's use of a transaction. Only that context keeps this object alive."""
 
-    _task: ref[asyncio.Task[Any]] | None = None
+    task: ref[asyncio.Task[Any]] | None = None
 
     def __init__(self) -> None:
         if running_loop() and (task := asyncio.current_task()):
-            self._task = ref(task)
+            self.task = ref(task)
 
     def is_running(self) -> bool:
         """Return false if its task has ended. A socket can keep the context of such a task."""
-        return self._task is None or ((task := self._task()) is not None and not task.done())
+        return self.task is None or ((task := self.task()) is not None and not task.done())
 
 
 _claims: Final[ContextVar[dict[_Record, _Claim]]] = ContextVar("fencepost_claims", default={})  # noqa: B039 - It is replaced, and never changed.
@@ -84,6 +84,11 @@ class _Record(Transaction):
         claim = self._claim() if self._claim else None
         return claim is None or not claim.is_running()
 
+    @property
+    def is_in_task(self) -> bool:
+        claim = self._claim() if self._claim else None
+        return claim is not None and claim.task is not None and claim.is_running()
+
     def adopt(self) -> None:
         claims = _claims.get()
         if self in claims:
@@ -111,6 +116,8 @@ class _Record(Transaction):
         if not self._has_work and self.committed is None:
             self.committed = committed
             return
+        if self not in _claims.get():
+            self.last_claim = tick()
         if self._finalizer is not None:
             self._finalizer.detach()
         super().end(committed=committed)
@@ -128,6 +135,7 @@ class OfConnection(_Record):
     Attributes:
         owner: The session that commits it.
         guest: The last session that has only joined it.
+        joined: The sessions that have joined it, including the helpers of another one.
         began: The ``clock()`` time of its first statement. The isolation level does not matter,
             because a loader can use what its caller read earlier.
         first_write: The first of its statements that may have written.
@@ -140,6 +148,7 @@ class OfConnection(_Record):
     changed = is_unseen = has_locks = False
     owner: OfSession | None = None
     guest: OfSession | None = None
+    joined: tuple[OfSession, ...] = ()
 
     @property
     def is_real(self) -> bool:
@@ -152,6 +161,12 @@ class OfConnection(_Record):
         user = self.owner or self.guest
         session: Session | None = user.user() if user else None
         return session if session is not None and current(session) is user else None
+
+    @property
+    def sessions(self) -> list[Session]:
+        """All the sessions that are using it."""
+        users = ((each, each.user()) for each in (self.owner, *self.joined) if each)
+        return [session for each, session in users if session and current(session) is each]
 
     def writer(self) -> _Record:
         """Return the transaction at whose end the connection's next write is stored or undone."""
@@ -177,7 +192,6 @@ class OfSession(_Record):
     """A session's transaction. If it has joined another one, it lasts until that ends."""
 
     connections: tuple[OfConnection, ...] = ()
-    is_marked = False  # It counts as a writer, whatever its statements look like.
     last_commit: SessionTransaction | bool | None = False  # A savepoint, or None for all.
 
     @property
@@ -252,6 +266,12 @@ def passed() -> list[Transaction]:
     """Return the open transactions that no running context has claimed."""
     records = (reference() for reference in live.copy())
     return [each for each in records if each is not None and each.is_passed and each.is_open]
+
+
+def in_threads() -> list[Transaction]:
+    """Return the open transactions that are passed, or were last claimed outside the event loops."""
+    records = (reference() for reference in live.copy())
+    return [each for each in records if each and not each.is_in_task and each.is_open]
 
 
 def of_session(session: Session) -> OfSession:
@@ -358,6 +378,8 @@ def _join(session: Session, connection: Connection, commits: bool | None) -> Non
     if (joined := getattr(connection, _RECORD, None) or of_connection(connection)) is None:
         return
     own.connections += (joined,)
+    if not commits:
+        joined.joined = (*(each for each in joined.joined if each.is_open), own)
     if commits:
         joined.owner = own
         live.discard(ref(joined))

@@ -133,7 +133,7 @@ def test_interruption_after_a_rollback_skips_no_other_work(monkeypatch):
 
 @on_sqlite
 def test_control_that_ignores_the_transaction(notes, monkeypatch):
-    monkeypatch.setattr(Watch, "stop", lambda _: [])
+    monkeypatch.setattr(Watch, "stop", lambda watch: setattr(watch, "has_sent", True) or [])
     with failing_request():
         notes.through("undone")
     assert notes.cached() == "undone"
@@ -181,11 +181,13 @@ def test_commit_counts_although_a_callback_of_the_request_fails(notes):
 
 
 @on_sqlite
-def test_save_that_only_reads_in_the_transaction_is_final(notes):
+@pytest.mark.parametrize("has_written", [True, False])
+def test_save_that_only_reads_may_rely_on_an_earlier_write(notes, has_written):
     with failing_request():
-        write("order")
+        if has_written:
+            write("order")
         result = notes.through("new", lambda value: Loaded(value, revision=Member.objects.count()))
-    assert (result.published, notes.cached()) == (True, "new")
+    assert (result.published, notes.cached()) == ((False, None) if has_written else (True, "new"))
 
 
 @on_sqlite

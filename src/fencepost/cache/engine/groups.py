@@ -2,6 +2,9 @@
 
 Until that end, other callers can load the old rows and cache them again. A revision waits for the
 commit, because the server could not take it back.
+
+The transaction may ``set()`` a key after its invalidation, such as a new one-time code. No load can
+have replaced that value while it has its token, so the repeat spares it.
 """
 
 # ruff: noqa: SLF001 - The steps are private because users' caches inherit them.
@@ -10,14 +13,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Sequence
+import weakref
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from fencepost._core.aio import AsyncPort, running_loop
 from fencepost._core.port import Port, run_sync
-from fencepost._transactions import Step, Transaction, run_on
-from fencepost.cache.engine.targets import CLEAR_ALL, Target, Targets
+from fencepost._transactions import Step, Transaction, around, of_others, run_on
+from fencepost._transactions.base import tick
+from fencepost.cache.engine.targets import CLEAR_ALL, Target, Targets, keys_in
 from fencepost.wire.owed import MAX_OWED
 
 _Cache: TypeAlias = Any
@@ -30,6 +43,7 @@ class Invalidation:
 
     Attributes:
         soft: The keys among the entries that only become stale.
+        spared: The keys among the entries that stay if they still have these tokens.
         block: The name of its block on the server, once it has one.
     """
 
@@ -37,10 +51,13 @@ class Invalidation:
     io: Port
     entries: dict[Target, int | None] = field(default_factory=dict)
     soft: set[Target] = field(default_factory=set)
+    spared: dict[str, str] = field(default_factory=dict)
     block: str = ""
 
 
 _Stage: TypeAlias = Callable[[Invalidation], Coroutine[Any, Any, None]]
+pending: Final[weakref.WeakSet[_Waiting]] = weakref.WeakSet()
+"""It is empty if no invalidation waits, so that ``set()`` need not search for transactions."""
 
 
 def after(
@@ -49,17 +66,27 @@ def after(
     entries: Targets,
     *,
     hard: bool = True,
-    if_written: bool = False,
+    if_passed: bool = False,
 ) -> None:
     """Invalidate entries at the end of each transaction, with their revisions if all have committed.
 
-    With ``if_written``, a transaction that has only read causes nothing.
+    With ``if_passed``, a transaction counts only if it writes, and another context goes on with it.
     """
     has_revision = any(each is not None for each in entries.values())
     steps = [each.step() for each in transactions] if has_revision else []
     for transaction in transactions:
-        waiting = transaction.attached(_IfWritten if if_written else _Waiting)
+        waiting = transaction.attached(_IfPassed if if_passed else _Waiting)
         waiting.add(cache._original, entries, hard, steps)
+
+
+def spare(cache: _Cache, tokens: Mapping[str, str]) -> None:
+    """Protect the values that the caller has just set from the repeats of its invalidations."""
+    own, _ = around(cache._io, passed=False)
+    for kind, transactions in (_Waiting, own), (_IfPassed, own + of_others()):
+        for transaction in transactions:
+            # The invalidations of invalidate_on_commit() are not repeats.
+            if not transaction.is_marked:
+                transaction.attached(kind).spare(cache._original, tokens)
 
 
 class _Waiting:
@@ -69,6 +96,7 @@ class _Waiting:
         self._transaction = transaction
         self._by_cache: dict[_Cache, Invalidation] = {}
         self._revisions: list[tuple[Invalidation, Targets, list[Step]]] = []
+        self._sets: dict[_Cache, dict[Target, tuple[str, Step | None]]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def add(self, cache: _Cache, entries: Targets, hard: bool, steps: list[Step]) -> None:
@@ -82,14 +110,38 @@ class _Waiting:
         else:
             own.soft.update(each for each in entries if each not in own.entries)
         own.entries.update(dict.fromkeys(entries))
+        if sets := self._sets.get(cache):
+            for each in entries:
+                sets.pop(each, None)
         if steps:
             self._revisions.append((own, entries, steps))
         if isinstance(own.io, AsyncPort):
             self._loop = running_loop() or self._loop
         if is_first:
+            pending.add(self)
             self._transaction.after_end(self._end)
 
+    def spare(self, cache: _Cache, tokens: Mapping[str, str]) -> None:
+        if (own := self._by_cache.get(cache)) is not None:
+            sets = self._sets.setdefault(cache, {})
+            for key in filter(own.entries.__contains__, tokens):
+                sets[key] = tokens[key], self._step_of_set()
+
+    def _step_of_set(self) -> Step | None:
+        """Return the step whose rollback would make a value wrong that is set now."""
+        return self._transaction.step() if self._transaction.has_written else None
+
     def _end(self) -> None:
+        for cache, sets in self._sets.items():
+            own = self._by_cache[cache]
+            keys = keys_in(own.entries)
+            # A tag or a clear() can spare nothing, and rows that were only read need no repeat.
+            if not (self._transaction.last_write or self._transaction.is_marked):
+                own.entries = dict.fromkeys(keys)
+            for key in filter(sets.__contains__, keys):
+                token, step = sets[key]
+                if step is None or step.is_committed:
+                    own.spared[key] = token
         for own, entries, steps in self._revisions:
             if all(step.is_committed for step in steps):
                 for entry, revision in entries.items():
@@ -102,14 +154,32 @@ class _Waiting:
             send(group)
 
 
-class _IfWritten(_Waiting):
+class _IfPassed(_Waiting):
+    """The invalidations that may belong to a transaction, or to another request."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        super().__init__(transaction)
+        self._began = tick()
+
+    def _step_of_set(self) -> None:
+        return None
+
     def _end(self) -> None:
-        if self._transaction.last_write:
+        if self._transaction.last_write and self._transaction.last_claim > self._began:
             super()._end()
 
 
 def send(group: Iterable[Invalidation]) -> None:
     """Apply invalidations without an event loop."""
+    parts: dict[object, list[Invalidation]] = {}
+    for each in group:  # An import may have closed a client per row, and each needs a connection.
+        client = each.cache._client
+        parts.setdefault(client if client.closed else None, []).append(each)
+    for part in parts.values():
+        _send_together(part)
+
+
+def _send_together(group: Iterable[Invalidation]) -> None:
     with contextlib.ExitStack() as ports:
         reachable = []
         for each in group:

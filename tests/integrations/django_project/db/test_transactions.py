@@ -94,6 +94,25 @@ def test_delete_before_the_commit_revokes_only_loaded_values(database, cache):
 
 
 @sqlite_only
+@pytest.mark.parametrize("how", ["clear", "aclear", "delete_pattern", "control"])
+def test_pattern_before_the_commit_revokes_only_loaded_values(database, cache, how):
+    delete = {
+        "clear": cache.clear,
+        "aclear": async_to_sync(cache.aclear),
+        "delete_pattern": lambda: cache.delete_pattern("c*"),
+        "control": lambda: in_another_request(cache.clear),
+    }[how]
+    with transaction.atomic():
+        Member.objects.create()
+        delete()
+        cache.set("code", 7)
+        in_another_request(lambda: (cache.get_or_set("count", count), cache.add("cart", 1)))
+        assert cache.get("count") == 0
+    assert cache.get_many(["code", "cart"]) == {"code": 7, "cart": 1}
+    assert cache.get("count") == (0 if how == "control" else None)
+
+
+@sqlite_only
 def test_committed_writes_and_test_cases_fill_the_cache(database, cache):
     cache.get_or_set("created", lambda: Member.objects.get_or_create(pk=1)[1])
     block = transaction.atomic()

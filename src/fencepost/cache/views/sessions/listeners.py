@@ -51,7 +51,7 @@ def _observe(load: LoadObserver, context: Any, sent: str) -> None:
     if transaction.is_unseen and _QUERY.match(getattr(context, "statement", sent)):
         _ask_database(connection, transaction)
     load.queried(connection, transaction)
-    if session := transaction.session:
+    for session in transaction.sessions:
         load.inspect(session)
 
 

@@ -95,10 +95,11 @@ class LoadObserver:
             connection = reference()
             if connection is None or of_connection(connection) is not transaction:
                 continue
-            session = transaction.session
-            unflushed = session is not None and session.hash_key in self._unflushed
-            if unflushed or (transaction.changed and not autocommits(connection)):
-                yield transaction, session
+            for session in transaction.sessions:
+                if session.hash_key in self._unflushed:
+                    yield transaction, session
+            if transaction.changed and not autocommits(connection):
+                yield transaction, transaction.session
 
     def left_connection(self) -> bool:
         """Return whether the loader has kept a connection, other than in a session of its caller."""

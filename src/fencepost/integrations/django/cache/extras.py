@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import fnmatch
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django.conf import settings
 from django.utils.module_loading import import_string
 
 from fencepost import _lazy
+from fencepost._transactions import django as atomic
 from fencepost.errors import Refused
-from fencepost.integrations.django.cache import protocol, serializer
-from fencepost.integrations.django.cache.base import CacheBase, Timeout, seconds
+from fencepost.integrations.django.cache import missed, protocol, serializer
+from fencepost.integrations.django.cache.base import SERVER_FAILURES, CacheBase, Timeout, seconds
 from fencepost.integrations.django.cache.lock import CacheLock
 from fencepost.integrations.django.cache.missed import Effect, touch_effect
 from fencepost.integrations.django.cache.protocol import MISSING
+from fencepost.port import Port
 
 if TYPE_CHECKING:
     from fencepost.integrations.django.cache.raw import RawAccess
@@ -112,10 +115,7 @@ class ExtraMethods(CacheBase):
 
         This scans the server, ``itersize`` keys at a time. ``prefix`` overrides ``KEY_PREFIX``.
         """
-        glob = self._pattern(pattern, version, prefix)
-        return self._run(
-            0, protocol.delete_matching, glob, _page_size(itersize), effect=Effect(pattern=glob)
-        )
+        return self._delete_matching(self._pattern(pattern, version, prefix), _page_size(itersize))
 
     async def adelete_pattern(
         self,
@@ -129,9 +129,41 @@ class ExtraMethods(CacheBase):
         This scans the server, ``itersize`` keys at a time. ``prefix`` overrides ``KEY_PREFIX``.
         """
         glob = await self._with_tenant(self._pattern, pattern, version, prefix)
-        return await self._arun(
-            0, protocol.delete_matching, glob, _page_size(itersize), effect=Effect(pattern=glob)
-        )
+        return await self._adelete_matching(glob, _page_size(itersize))
+
+    def _delete_matching(self, glob: str, size: int | None = None) -> int:
+        self._revoke_later(self._io, globs={glob: size})
+        return self._run(0, protocol.delete_matching, glob, size, effect=Effect(pattern=glob))
+
+    async def _adelete_matching(self, glob: str, size: int | None = None) -> int:
+        self._revoke_later(self._aio, globs={glob: size})
+        effect = Effect(pattern=glob)
+        return await self._arun(0, protocol.delete_matching, glob, size, effect=effect)
+
+    def _revoke_later(
+        self, io: Port, *, names: Iterable[str] = (), globs: Mapping[str, int | None] | None = None
+    ) -> None:
+        """Until the caller's transaction ends, other requests can still load the old rows."""
+        for transaction in atomic.of_caller(io):
+            by_server = transaction.attached(_deleted_by_server)
+            if self._io not in by_server:  # One call revokes all the names.
+                by_server[self._io] = _Deleted({}, {})
+                transaction.after_end(partial(self._revoke_loads, by_server[self._io]))
+            by_server[self._io].names.update(dict.fromkeys(names))
+            by_server[self._io].globs.update(globs or {})
+
+    def _revoke_loads(self, deleted: _Deleted) -> None:
+        if names := [*deleted.names]:
+            self._revoke(Effect(deleted=names), protocol.delete, names, True)
+        for glob, size in deleted.globs.items():
+            self._revoke(Effect(pattern=glob), protocol.delete_matching, glob, size, True)
+
+    def _revoke(self, effect: Effect, operation: Callable[..., Any], *args: Any) -> None:
+        try:
+            with self._deferring(effect):
+                self._run(0, operation, *args, effect=effect)
+        except SERVER_FAILURES as error:  # The transaction has ended, so it must not fail.
+            missed.record(self._options.guard, effect, error)
 
     def lock(
         self,
@@ -166,6 +198,17 @@ class ExtraMethods(CacheBase):
         lock = self._native.lock(name, ttl=ttl)
         lock._client = self._options.guard.wrap(self._native)  # noqa: SLF001
         return CacheLock(lock, blocking, blocking_timeout, thread_local, timeout)
+
+
+class _Deleted(NamedTuple):
+    """The keys that a transaction has deleted, and its patterns with the page size of their scans."""
+
+    names: dict[str, None]
+    globs: dict[str, int | None]
+
+
+def _deleted_by_server(_transaction: object) -> dict[Port, _Deleted]:
+    return {}
 
 
 def _page_size(itersize: int | None) -> int | None:

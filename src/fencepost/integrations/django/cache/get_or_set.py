@@ -93,7 +93,7 @@ async def get_or_load(
             with contextlib.suppress(FencepostError):  # Let a waiter take over at once.
                 await release()
             raise
-        if view is not None and not await _is_current(io, key, view):
+        if view is not None and not (arrival := await _check_load(io, key, view)):
             await release()
             report("unpublished", UNCOMMITTED if view.has_written() else OLD_SNAPSHOT)
             return value
@@ -101,7 +101,9 @@ async def get_or_load(
         reads = None if view is None else view._earlier_reads()  # noqa: SLF001
         if reads is not None and (max_ttl_ms := reads.max_ttl_ms(key)):
             expiry = max_ttl_ms if expiry == "never" else min(expiry, max_ttl_ms)
-        conflict = await swap(io, key, stored, data, expiry, loaded=True)
+        # A deletion by pattern leaves no record per key, and its transaction may still be open.
+        left_ms = int(REMEMBER_MS - 1 - (io.now() - arrival.changed) * 1000) if arrival else 0
+        conflict = await swap(io, key, stored, data, expiry, True, max(left_ms, 0))
     except BaseException as error:
         await release_if_interrupted(io, error, release)
         raise
@@ -163,7 +165,7 @@ async def _claim(
         if is_slow and follows_unstored_load and not await _changed_since(io, key, began):
             # A slow load has failed, and the next one would probably fail as slowly.
             deadline = began + SHARED_LOADS * lease
-        if view is not None and pause == _FIRST_POLL and not writing:
+        if view is not None and pause == _FIRST_POLL and not writing and _has_read(view):
             arrival = await _check_age(io, key, view)
             if arrival is not None and view.age() is not None:
                 # It holds a connection even behind PgBouncer, and its result can be stored.
@@ -255,15 +257,15 @@ def _warn_uncommitted(view: WaiterView) -> None:
         log.warning(message, view._explain_writes(), stack_info=True)  # noqa: SLF001
 
 
-async def _is_current(io: Port, key: str, view: WaiterView) -> bool:
-    """Return whether a loader read only committed rows, from after the key's last change."""
+async def _check_load(io: Port, key: str, view: WaiterView) -> Arrival | None:
+    """Return the proof that a loader read only committed rows, from after the key's last change."""
     if view.has_written():
         if len(_unstored) >= _MAX_UNSTORED:
             _unstored.clear()
         _unstored.add(key)
         _warn_uncommitted(view)
-        return False
-    return not _has_read(view) or await _check_age(io, key, view) is not None
+        return None
+    return await _check_age(io, key, view)
 
 
 def _has_read(view: WaiterView) -> bool:
@@ -271,9 +273,7 @@ def _has_read(view: WaiterView) -> bool:
 
 
 async def _check_age(io: Port, key: str, view: WaiterView) -> Arrival | None:
-    """Return the proof that a transaction or request has read, but missed no change of the key."""
-    if not _has_read(view):
-        return None
+    """Return the proof that a transaction or request has missed no change of the key."""
     records = changes.of_entry(key), changes.of_namespace(key)
     calls = [command("PTTL", name, resend=True) for name in records]
     # The namespace's record is on one node of a cluster. Only a transaction fails with that node.

@@ -168,16 +168,20 @@ async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> in
     return deleted
 
 
-async def delete_matching(io: Port, pattern: str, page_size: int | None = None) -> int:
+async def delete_matching(
+    io: Port, pattern: str, page_size: int | None = None, only_loaded: bool = False
+) -> int:
     """Delete the entries that match a glob pattern, and return the number of values.
 
     One scan finds every earlier load, because a key exists without a gap from claim to publication.
+    ``only_loaded`` is as in ``delete()``.
     """
     deleted = 0
 
     async def remove(page: list[bytes]) -> None:
         nonlocal deleted
-        deleted += sum(await _run_all(io, [_remove(key.decode(), remember_ms=0) for key in page]))
+        calls = [_remove(key.decode(), remember_ms=0, only_loaded=only_loaded) for key in page]
+        deleted += sum(await _run_all(io, calls))
 
     with IndependentSteps() as steps:
         with steps.step():
@@ -234,11 +238,14 @@ async def swap(
     data: bytes,
     expiry: Expiry | Literal["keep"],
     loaded: bool = False,
+    remember_ms: int = 0,
 ) -> bytes | None:
-    """Replace ``expected`` and return None, or return what the key contains instead."""
-    swapped, *stored = await io.run(
-        SWAP((key, changes.of_entry(key)), (expected, data, expiry, int(loaded)))
-    )
+    """Replace ``expected`` and return None, or return what the key contains instead.
+
+    A ``loaded`` value is noted in the key's change record. ``remember_ms`` creates a missing record.
+    """
+    arguments = (expected, data, expiry, int(loaded), remember_ms)
+    swapped, *stored = await io.run(SWAP((key, changes.of_entry(key)), arguments))
     return None if swapped else bytes(stored[0])
 
 

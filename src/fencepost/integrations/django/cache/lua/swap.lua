@@ -1,10 +1,11 @@
 -- swap: replace an entry if it still contains the expected bytes.
 -- KEYS   entry, changed
--- ARGV   expected, value, expiry, loaded
+-- ARGV   expected, value, expiry, loaded, remember_ms
 -- ->     1           the entry was replaced
 -- ->     0 stored    the entry contains something else
 local entry, changed = KEYS[1], KEYS[2]
 local expected, value, expiry, loaded = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local remember_ms = ARGV[5] -- The time that is left of a recent deletion by pattern, or 0.
 
 -- An empty string represents an absent key.
 local stored = redis.call('GET', entry) or ''
@@ -21,5 +22,7 @@ end
 -- The transaction that deleted the key may not have committed yet. This lets it revoke the value.
 if loaded == '1' and redis.call('EXISTS', changed) == 1 then
   redis.call('SET', changed, redis.sha1hex(value), 'KEEPTTL')
+elseif remember_ms ~= '0' then
+  redis.call('SET', changed, redis.sha1hex(value), 'PX', remember_ms)
 end
 return {1}
