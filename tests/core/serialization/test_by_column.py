@@ -7,7 +7,7 @@ import ipaddress
 import sys
 import threading
 import types
-from collections import ChainMap, Counter, OrderedDict, defaultdict, deque
+from collections import ChainMap, Counter, OrderedDict, defaultdict, deque, namedtuple
 from copy import deepcopy
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
@@ -294,6 +294,12 @@ def test_damaged_entry_runs_no_hook_of_a_class(monkeypatch, case):
         Codec().decode("c", msgspec.msgpack.encode([b"", HOOKS[case]]))
     assert not RAN
     assert_kept(Lenient.ONE)
+
+
+def test_named_tuple_without_annotations_keeps_the_types_of_its_fields():
+    price = namedtuple("price", "amount")
+    for codec in (Codec(price), Codec(price).durable):
+        assert codec.decode(*codec.encode(price(Decimal("1.50")))) == (Decimal("1.50"),)
 
 
 def test_scalar_with_slots_is_not_stored_without_them():

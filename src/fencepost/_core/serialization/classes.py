@@ -13,7 +13,12 @@ from typing import Any, Final
 import msgspec
 
 from fencepost._core.serialization.call_keys import function_name
-from fencepost._core.serialization.hints import declared_types, field_names, fields_fingerprint
+from fencepost._core.serialization.hints import (
+    declared_types,
+    field_names,
+    field_types,
+    fields_fingerprint,
+)
 from fencepost._core.serialization.instances import SCALAR_BASES, is_pydantic_url
 
 Name = tuple[str, str, bytes, bool]
@@ -40,7 +45,7 @@ class Classes:
         self._declared = {cls for _, cls in types}
         self._by_name: dict[str, Any] = {}
         self._latest: dict[tuple[str, bytes], type] = {}
-        self.is_open = Any in self._declared
+        self.is_open = Any in self._declared or any(map(_is_untyped_tuple, self._declared))
 
     def name(self, cls: Any) -> Name:
         """Return the stored name of a class. From now on, that name finds this class."""
@@ -81,6 +86,10 @@ class Classes:
     def _may_build(self, cls: type) -> bool:
         """Return false for a string with a finalizer, such as a temporary path, unless it is declared."""
         return cls in self._declared or not (issubclass(cls, str) and hasattr(cls, "__del__"))
+
+
+def _is_untyped_tuple(cls: Any) -> bool:
+    return issubclass(cls, tuple) and hasattr(cls, "_fields") and not field_types(cls)
 
 
 def _imported(qualname: str, dotted: str) -> Any:
