@@ -1,5 +1,7 @@
 """``forget_user()`` also removes the likes of deleted items."""
 
+import uuid
+
 import pytest
 import sqlalchemy as sa
 
@@ -74,3 +76,44 @@ async def test_row_whose_item_was_set_to_null_is_deleted(open_likes, engine):
     await open_likes(store).forget_user(7)
     with engine.connect() as db:
         assert db.execute(kudos.select()).all() == [(None, 1, 7)]
+
+
+async def test_soft_deletion_marks_the_row(open_likes, engine):
+    with engine.begin() as db:
+        db.execute(stars.insert().values(target=3, user_id=7))
+    await open_likes(SqlLikes(engine, **TABLES, on_unlike={"type": lambda: "gone"})).forget_user(7)
+    with engine.connect() as db:
+        assert db.execute(stars.select()).all() == [(3, 7, "gone")]
+
+
+@pytest.mark.parametrize("database_url", ["postgres", "mariadb"], indirect=True)
+async def test_like_that_another_row_refers_to_stays(open_likes, engine, caplog):
+    with engine.begin() as db:
+        db.exec_driver_sql("CREATE UNIQUE INDEX one ON stars (target)")
+        db.exec_driver_sql("CREATE TABLE notes (n int, FOREIGN KEY (n) REFERENCES stars (target))")
+        db.execute(stars.insert(), [{"target": item, "user_id": 7} for item in (2, 3)])
+        db.exec_driver_sql("INSERT INTO notes VALUES (3)")
+    await open_likes(SqlLikes(engine, **TABLES)).forget_user(7)
+    assert "left 1 of the user's likes" in caplog.text
+    with engine.connect() as db:
+        assert db.execute(stars.select()).all() == [(3, 7, "post")]
+
+
+def test_kinds_of_item_with_uuids_share_a_column(client, engine):
+    tables, (article, photo, gone) = sa.MetaData(), (uuid.uuid4() for _ in range(3))
+    kinds = [sa.Table(n, tables, sa.Column("id", sa.Uuid, primary_key=True)) for n in ("a", "b")]
+    rows = sa.Table("kudos", tables, sa.Column("target", sa.Uuid), sa.Column("user_id", sa.Integer))
+    tables.create_all(engine)
+    sa.Table("elsewhere", tables, sa.Column("id", sa.Uuid, primary_key=True))
+    with engine.begin() as db:
+        db.execute(rows.insert().values(target=gone, user_id=7))
+    caches = []
+    for table, item in zip(kinds, (article, photo), strict=True):
+        with engine.begin() as db:
+            db.execute(table.insert().values(id=item))
+        store = SqlLikes(engine, **TABLES | {"item": table.c.id, "likes": rows, "where": None})
+        caches.append(client.likes(table.name, store=store, shards=1))
+        caches[-1].like(item, 7, durability="committed")
+    assert caches[0].forget_user(7) == 1
+    with engine.connect() as db:
+        assert db.execute(rows.select()).all() == [(photo, 7)]

@@ -1,6 +1,7 @@
 """A table that would give wrong answers is refused, and its pending likes are still saved."""
 
 import uuid
+from contextlib import nullcontext
 
 import pytest
 import sqlalchemy as sa
@@ -20,12 +21,17 @@ hearts = sa.Table(
 TABLES = {"item": posts.c.id, "count": None, "likes": hearts, "liked_at": None}
 OWN = "user_id::text = current_setting('site.user', true)"
 TENANT = "USING (tenant = current_setting('site.tenant', true))"
+UNSET = "current_setting('site.other', true)"
 POLICIES = {
     "none": (False, {"hearts": []}),
     "own rows": (False, {"hearts": [f"USING ({OWN} OR user_id IS NULL)"]}),
     "restricted": (False, {"hearts": ["USING (true)", f"AS RESTRICTIVE USING ({OWN})"]}),
     "unset tenant": (False, {"posts": ["USING (tenant = current_setting('site.other'))"]}),
     "some items": (False, {"posts": ["USING (tenant LIKE '%a')"]}),
+    "shared or unset tenant": (False, {"posts": [f"USING (tenant IS NULL OR tenant = {UNSET})"]}),
+    "same as unset": (False, {"hearts": [f"USING (tenant IS NOT DISTINCT FROM {UNSET})"]}),
+    "not private": (False, {"hearts": ["USING (private IS NOT TRUE)"]}),
+    "shared or tenant": (True, {"posts": [TENANT.replace("(", "(tenant IS NULL OR ", 1)]}),
     "all rows": (True, {"hearts": ["USING (true)", f"USING ({OWN})"]}),
     "service": (True, {"hearts": [f"USING ({OWN} OR current_setting('site.tenant') = 'a')"]}),
     "tenant": (True, {"posts": [TENANT], "hearts": [TENANT]}),
@@ -56,6 +62,7 @@ def site(postgres_url):
     run(
         "INSERT INTO posts VALUES (1); INSERT INTO hearts VALUES (1, 1)",
         *(f"ALTER TABLE {table} ADD tenant text DEFAULT 'a'" for table in metadata.tables),
+        "ALTER TABLE hearts ADD private boolean DEFAULT false",
         f"CREATE ROLE {role} LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}",
     )
     settings = {"options": "-c site.tenant=a -c site.user=2"}
@@ -90,9 +97,45 @@ def test_refused_table_still_gets_its_pending_likes(client, site):
     assert (likes.drain(10), likes.dead_letters(), likes.stats()["changed"]) == (0, [], 1)
 
 
+def test_forget_user_keeps_the_likes_of_another_tenant(client, site):
+    secure, store = site
+    with store.engine.begin() as db:
+        db.exec_driver_sql("INSERT INTO posts VALUES (2, 'b'); INSERT INTO hearts VALUES (2, 1)")
+    secure({"posts": [TENANT]})
+    assert client.likes("posts", store=store, shards=1).forget_user(1) == 1
+    with store.engine.connect() as db:
+        assert db.execute(hearts.select()).all() == [(2, 1)]
+
+
 def test_unchecked_table_hides_a_like(client, site, monkeypatch):
     """This is the negative control."""
     monkeypatch.setattr(SqlLikes, "check_tables", lambda _: None)
     secure, store = site
     secure(POLICIES["own rows"][1])
     assert not client.likes("posts", store=store).status(1, 1).liked
+
+
+def test_policy_that_hides_only_rows_outside_where_is_accepted(client, site):
+    secure, store = site
+    secure({"hearts": ["USING (NOT private)"]})
+    table = sa.Table("hearts", sa.MetaData(), autoload_with=store.engine)
+    tables = TABLES | {"likes": table, "like_item": "post_id", "where": {"private": False}}
+    assert client.likes("posts", store=SqlLikes(store.engine, **tables)).status(1, 1).liked
+
+
+@pytest.mark.parametrize("schemas", ["ab", "aa"])
+def test_engines_that_select_different_schemas_do_not_collide(client, postgres_url, schemas):
+    caches = []
+    for n, schema in enumerate(schemas):
+        settings = {"options": f"-c search_path={schema}"}
+        engine = sa.create_engine(postgres_url, connect_args=settings, poolclass=sa.NullPool)
+        with engine.begin() as db:
+            db.exec_driver_sql(f"CREATE SCHEMA IF NOT EXISTS {schema}")
+            metadata.create_all(db)
+            db.execute(posts.insert().values(id=n))
+        store = SqlLikes(engine, **TABLES)
+        store.create_tables()
+        caches.append(client.likes(f"tenant{n}", store=store, shards=1))
+        assert caches[n].like(n, 7, durability="committed").count == 1
+    with pytest.raises(Refused, match="same row") if schemas == "aa" else nullcontext():
+        caches[1].check()

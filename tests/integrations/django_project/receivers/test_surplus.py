@@ -360,6 +360,52 @@ def test_like_that_a_receiver_deletes_with_its_user_is_subtracted_once(
     assert answers.are_right() == excludes
 
 
+def after_deletion_of_like(answers, action):
+    """Create a trigger that runs an assignment on the item of each deleted like."""
+    table = answers.rows.model._meta.db_table
+    body = f"UPDATE {model('Answer')._meta.db_table} SET {action} WHERE id = OLD.answer_id;"
+    with connection.cursor() as cursor:
+        run = f"BEGIN {body} END"
+        if connection.vendor == "postgresql":
+            function = f"'BEGIN {body} RETURN NULL; END'"
+            cursor.execute(f"CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS {function}")
+            run = "EXECUTE FUNCTION f()"
+        cursor.execute(f"CREATE TRIGGER less AFTER DELETE ON {table} FOR EACH ROW {run}")
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    ("shape", "action"), [("votes", "ups - 1"), ("thumbs", "ups - 1"), ("votes", "ups")]
+)
+def test_likes_of_a_user_are_subtracted_once_beside_a_trigger(site, shape, action):
+    answers = Answers(site, shape, "likes")
+    for reader in site.readers:
+        answers.add(reader)
+    after_deletion_of_like(answers, f"ups = {action}")
+    ann, bob, _ = site.readers
+    ann.delete()
+    assert answers.are_right()
+    with transaction.atomic():
+        answers.add(model("Reader").objects.create())
+        cache_of("qa").forget_user(bob)
+    assert answers.are_right()
+    # The last like takes the count to zero, and a second subtraction would violate its constraint.
+    model("Answer").objects.update(ups=2)
+    model("Reader").objects.all().delete()
+    assert answers.totals()[0][0] == 0
+
+
+@on_sqlite
+def test_subtraction_beside_a_trigger_counts_twice(site, monkeypatch):
+    """This is the negative control."""
+    monkeypatch.setattr(LikeModels, "totals_to_restore", lambda *_: None)
+    answers = Answers(site, "votes", "likes")
+    answers.add(site.readers[0])
+    after_deletion_of_like(answers, "ups = ups - 1")
+    site.readers[0].delete()
+    assert answers.totals()[0][0] == IMPORTED - 1
+
+
 @on_servers
 def test_plain_save_commits_its_row_with_its_count_and_before_its_receivers(site):
     answers = Answers(site, "thumbs")

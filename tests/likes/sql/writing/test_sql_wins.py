@@ -111,6 +111,21 @@ def test_trigger_that_moves_the_count_at_the_commit_is_refused(site):
 
 
 @on_postgres
+def test_deferred_trigger_may_set_a_column_of_that_name_in_another_table(site):
+    likes = site.create()
+    site.run("CREATE TABLE members (total int)")
+    site.run(
+        "CREATE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql AS "
+        "'BEGIN UPDATE members SET total = total + 1; RETURN NULL; END'"
+    )
+    site.run(
+        "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON hearts INITIALLY DEFERRED "
+        "FOR EACH ROW EXECUTE FUNCTION tally()"
+    )
+    assert likes.like(1, 7, durability="committed").count == 1
+
+
+@on_postgres
 def test_undeclared_deferrable_key_fails_one_statement(site):
     likes = site.create()
     site.run(

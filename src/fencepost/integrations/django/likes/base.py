@@ -132,8 +132,10 @@ class ModelCache(SyncLikesBase):
         if removed is None:
             return super().forget_user(user)
         saved = like_deletions.lock_liked_items(schema, [user])
-        schema.subtract_likes(saved, [user])
-        schema.remove(like_deletions.rows_to_forget(schema, user))
+        if (surplus := schema.totals_to_restore(saved)) is None:
+            schema.subtract_likes(saved, [user])
+        rows = like_deletions.rows_to_forget(schema, user)
+        schema.remove(rows, before_hook=partial(schema.recount, surplus or {}))
         like_deletions.after_commit(schema, partial(submit_deletions, self), changed=saved)
         finish = _FinishForgetting(schema.model, partial(super().forget_user, user))
         self.caller.on_commit(finish)

@@ -40,6 +40,9 @@ _STORAGE_ENGINE = text(
     "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :table "
     "AND transactions = 'NO'"
 )
+_WHOLE_TABLE: Final = text(
+    "SELECT CAST(t AS oid) FROM to_regclass(:table) t WHERE NOT row_security_active(t)"
+)
 _DEFERRED_TRIGGERS: Final = text(
     "SELECT CAST(tgname AS text), prosrc FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid "
     "WHERE tgrelid = to_regclass(:table) AND tginitdeferred AND NOT tgisinternal"
@@ -91,6 +94,11 @@ def require_right_answers(connection: Connection, tables: LikeTables) -> None:
         faults += _run(connection, tables, [_examine_deferred_triggers])
     if faults:
         raise Refused(faults[0])
+
+
+def id_of_whole_table(connection: Connection, table: Table) -> object:
+    """Return the id of a table on PostgreSQL, or None if the connection sees only a tenant's rows."""
+    return connection.scalar(_WHOLE_TABLE, {"table": qualified_name(connection, table)})
 
 
 def require_unlocked(connection: Connection, tables: LikeTables) -> None:
@@ -157,7 +165,8 @@ def _examine_deferred_triggers(connection: Connection, tables: LikeTables) -> It
     )
     for name, source in found.all():
         for column in tables.counts.columns if tables.counts else ():
-            if re.search(rf'\b{re.escape(column.name)}"?\s*=', source, re.IGNORECASE):
+            sets = rf'\b{re.escape(tables.items.name)}\b[^;]*\b{re.escape(column.name)}"?\s*='
+            if re.search(sets, source, re.IGNORECASE):
                 yield (
                     f"the deferred trigger {name} sets {column.name} after a flush has, so likes would "
                     "count twice; remove that column from the store's options, or make the trigger "

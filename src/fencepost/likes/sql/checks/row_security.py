@@ -1,6 +1,6 @@
 """Finds out whether PostgreSQL's row-level security hides rows that a store must see.
 
-A role sees enough if its policies accept a row about which nothing is known. It also does if they
+A role sees enough if its policies accept rows both with and without values. It also does if they
 select a tenant, which means that they depend on the connection and not on who has liked.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from itertools import zip_longest
 from typing import Any, Final
 
 from sqlalchemy import Connection, Table, func, select, text
@@ -36,6 +37,17 @@ _POLICIES: Final = text("""
             SELECT FROM unnest(polroles) r WHERE CASE WHEN r = 0 THEN true ELSE pg_has_role(r, 'USAGE') END
         )
 """)
+_SAMPLES: Final = text("""
+    SELECT CAST(attname AS text), CASE
+        WHEN typcategory IN ('N', 'S') THEN ARRAY['7']
+        WHEN typcategory = 'B' THEN ARRAY['true', 'false']
+        WHEN typcategory = 'D' THEN ARRAY['1970-01-01 00:00', '9000-01-01 00:00']
+        WHEN typcategory = 'A' THEN ARRAY['{}']
+        WHEN 'uuid' IN (typname, format_type(typbasetype, NULL)) THEN ARRAY[repeat('7', 32)]
+        ELSE ARRAY(SELECT CAST(enumlabel AS text) FROM pg_enum WHERE enumtypid = t.oid)
+    END
+    FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = to_regclass(:table)
+""")
 _SETTING: Final = re.compile(r"current_setting\(\s*'([^']+)'", re.IGNORECASE)
 _ROLE: Final = re.compile(r"\b(current_user|current_role|session_user)\b", re.IGNORECASE)
 
@@ -57,7 +69,7 @@ def _shows_enough(connection: Connection, tables: LikeTables, table: Table) -> b
     policies = connection.execute(_POLICIES, {"table": qualified_name(connection, table)}).all()
 
     def passes(policy: Any) -> bool:
-        if _accepts_any_row(connection, tables, table, policy.condition):
+        if _accepts_any_row(connection, tables, table, policy):
             return True
         if table is tables.likes and tables.like_user.name in policy.columns:
             return False
@@ -71,19 +83,24 @@ def _shows_enough(connection: Connection, tables: LikeTables, table: Table) -> b
     return granted and all(passes(policy) for policy in policies if not policy.permissive)
 
 
-def _accepts_any_row(
-    connection: Connection, tables: LikeTables, table: Table, condition: str
-) -> bool:
-    """Try a policy on a row of NULLs. A like gets a user, because a policy may allow guests."""
-    user = "7" * 32 if holds_uuids(tables.like_user) else "7"
-    row = json.dumps({tables.like_user.name: user} if table is tables.likes else {})
+def _accepts_any_row(connection: Connection, tables: LikeTables, table: Table, policy: Any) -> bool:
+    """Try a policy on a row of NULLs, and on rows with values. A like has a user, and fits ``where``."""
+    name = qualified_name(connection, table)
+    found = connection.execute(_SAMPLES, {"table": name})
+    samples = {column: values for column, values in found if values and column in policy.columns}
+    given: dict[str, Any] = {}
+    if table is tables.likes:
+        where = [pair for pair in tables.comparable_where().items() if pair[0] in policy.columns]
+        given = {column: value for column, value in where if isinstance(value, int | str | None)}
+        given[tables.like_user.name] = "7" * 32 if holds_uuids(tables.like_user) else "7"
+    filled = [dict(zip(samples, row, strict=True)) for row in zip_longest(*samples.values())]
+    rows = json.dumps([row | given for row in ({}, *filled)])
     alias = connection.dialect.identifier_preparer.quote_identifier(table.name)
-    source = f"json_populate_record(CAST(NULL AS {qualified_name(connection, table)}), '{row}')"
-    sql = f"SELECT {condition} FROM {source} AS {alias}"  # noqa: S608  # The catalogue gave it.
-    query = text(sql.replace(":", r"\:"))
-    results = []
-    controls.attempt(connection, lambda: results.append(connection.scalar(query)))
-    return results == [True]
+    sql = f"SELECT {policy.condition} FROM json_populate_recordset(CAST(NULL AS {name}), "  # noqa: S608  # The catalogue gave it.
+    query = text(sql.replace(":", r"\:") + f"CAST(CAST(:rows AS text) AS json)) AS {alias}")
+    results: set[Any] = set()
+    controls.attempt(connection, lambda: results.update(connection.scalars(query, {"rows": rows})))
+    return results == {True}
 
 
 def _selects_tenant(connection: Connection, policy: Any) -> bool:

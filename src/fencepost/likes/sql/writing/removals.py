@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from sqlalchemy import Connection, and_, delete, exists, select
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
-from fencepost.likes.sql.mapping.lookup import equals
+from sqlalchemy import Column, Connection, and_, delete, exists, or_, select, update
+from sqlalchemy.exc import IntegrityError
+
+from fencepost._core.iterables import batches
+from fencepost.likes.sql.mapping.effects import may_hide_rows
+from fencepost.likes.sql.mapping.lookup import equals, ids_in
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.writing.rows import call_hook
 from fencepost.likes.store import Id
+from fencepost.sql import controls, dialects
 from fencepost.sql.user_code import allowance
 
 
@@ -30,8 +38,11 @@ def remove_item(connection: Connection, tables: LikeTables, item: Id) -> int:
     return deleted
 
 
-def remove_orphans(connection: Connection, tables: LikeTables, user: Id) -> None:
-    """Delete a user's likes of missing items. The hook is not called, because it may read its items."""
+def remove_orphans(connection: Connection, tables: LikeTables, user: Id) -> int:
+    """Remove a user's likes of missing items, as an unlike does. Return the number that must stay.
+
+    The hook is not called, because it may read its items.
+    """
     item = tables.like_item
     has_item = exists().where(tables.of_item).correlate(tables.likes)
     is_orphan = and_(item.is_not(None), ~has_item)
@@ -39,5 +50,43 @@ def remove_orphans(connection: Connection, tables: LikeTables, user: Id) -> None
         # A table can have a nullable key for each kind of item.
         keys = {key.parent for key in tables.likes.foreign_keys} - {tables.like_user}
         is_orphan |= and_(*(key.is_(None) for key in keys if key.nullable))
-    of_user = equals(connection, tables.like_user, user)
-    connection.execute(delete(tables.likes).where(of_user, tables.is_like, is_orphan))
+    orphans = and_(equals(connection, tables.like_user, user), tables.is_like, is_orphan)
+    items = connection.scalars(select(item).where(orphans)).all()
+    if not items or may_hide_rows(connection, tables.items):  # They may be another tenant's.
+        return len(items)
+    marks = {
+        column: value() if callable(value) else value for column, value in tables.on_unlike.items()
+    }
+    removal = update(tables.likes).values(marks) if marks else delete(tables.likes)
+    dialects.check_deferred_constraints(connection)
+
+    def remove(ids: Sequence[Any]) -> None:
+        among = or_(item.in_(ids), item.is_(None)) if None in ids else item.in_(ids)
+        error = controls.attempt(
+            connection, lambda: connection.execute(removal.where(orphans, among))
+        )
+        if error is not None and not isinstance(error, IntegrityError):
+            raise error
+        if error is not None and len(ids) > 1:  # Another row may refer to one of the likes.
+            for each in ids:
+                remove([each])
+
+    for batch in batches({*items} - _in_other_tables(connection, tables, items)):
+        remove(batch)
+    return len(connection.execute(select(item).where(orphans)).all())
+
+
+def _in_other_tables(connection: Connection, tables: LikeTables, ids: Sequence[Any]) -> set[Any]:
+    """Return the ids of other kinds of item. Unlike integers, they can share a column without ``where``."""
+    if tables.item_ids.kind is int or tables.like_item.foreign_keys:
+        return set()
+    found: list[Any] = []
+
+    def search(key: Column[Any]) -> None:
+        found.extend(ids_in(connection, select(key), key, ids))
+
+    for table in [*tables.items.metadata.tables.values()]:
+        keys = [*table.primary_key]
+        if len(keys) == 1 and type(keys[0].type) is type(tables.item.type):
+            controls.attempt(connection, partial(search, keys[0]))  # It may be in another database.
+    return set(found)
