@@ -340,6 +340,7 @@ def test_relationship_that_may_not_load_stays_unloaded(client, engine):
     cache = client.cache("votes", type=Vote, intent=600)
     with Session(engine) as session:
         session.execute(Vote.__table__.insert().values(id=1, author_id=1))
+        session.commit()
         for _ in range(2):
             result = cache.write_through(1, session.get(Vote, 1), lambda _: "saved")
     assert (result.saved, result.published) == ("saved", True)

@@ -53,7 +53,7 @@ def other_request():
     writer.set("other", "at once")
     with transaction.atomic():
         cache.write_through("other", "committed", write)
-        cache.set("other", "old")
+        assert cache.refresh("other", lambda: "old").published
     assert cache.peek("other") is None
     other_has_ended.set()
     connection.close()
