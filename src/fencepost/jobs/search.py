@@ -99,11 +99,11 @@ class Search:
     async def position(self, cursor: Cursor) -> int | None:
         """Return the number of jobs up to and including a cursor's, or None if that job has moved."""
         *earlier, last = (await self._ranges())[: cursor.part + 1]
-        is_dead = last.state == "dead"
-        score, rank, before, *counts = await self.io.all(
+        score, rank, size, before, *counts = await self.io.all(
             [
                 commands.read("ZSCORE", last.key, cursor.id),
-                commands.read("ZREVRANK" if is_dead else "ZRANK", last.key, cursor.id),
+                commands.read("ZRANK", last.key, cursor.id),
+                commands.read("ZCARD", last.key),
                 commands.read("ZCOUNT", last.key, "-inf", f"({last.start}"),
                 *[
                     commands.read("ZCOUNT", each.key, each.start, f"({each.below}")
@@ -113,7 +113,8 @@ class Search:
         )
         if score is None or rank is None or float(score) != cursor.score:
             return None
-        return int(sum(counts) + rank + 1 - (0 if is_dead else before))
+        # Dead jobs are listed from the newest to the oldest.
+        return int(sum(counts) + (size - rank if last.state == "dead" else rank + 1 - before))
 
     async def count(self) -> tuple[Counter[str], Progress]:
         """Return the number of selected jobs of each task."""
