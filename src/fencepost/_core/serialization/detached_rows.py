@@ -27,9 +27,9 @@ from sqlalchemy import event
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
 from fencepost._core import undocumented
-from fencepost._core.serialization import orm_rows
 from fencepost.errors import Refused
 
+_EDIT: Final = "fencepost_edit"
 _MAX_EDITS: Final = 100  # A thread may edit rows for display, and never commit.
 _numbers: Final = itertools.count()
 
@@ -66,14 +66,19 @@ class RebuiltState(InstanceState[Any]):
         super()._modified_event(dict_, attr, *args, **kwargs)
         if not self.detached or attr is None or undocumented.is_mirrored(dict_.get(attr.key)):
             return
-        if (edit := vars(self).get(orm_rows.EDIT)) is None or edit.is_settled:
-            vars(self)[orm_rows.EDIT] = _record(self, attr.key)
+        if (edit := vars(self).get(_EDIT)) is None or edit.is_settled:
+            vars(self)[_EDIT] = _record(self, attr.key)
+
+    def settle_edit(self) -> None:
+        """Let commits ignore the row's edit."""
+        if edit := vars(self).pop(_EDIT, None):
+            edit.is_settled = True
 
     @property
     def load_options(self) -> Any:
         """SQLAlchemy's attribute. ``merge()`` has no event, but it reads this one."""
-        if orm_rows.EDIT in vars(self) and undocumented.is_called_by("_merge"):
-            orm_rows.settle_edit(self)
+        if _EDIT in vars(self) and undocumented.is_called_by("_merge"):
+            self.settle_edit()
         return vars(self).get("load_options", ())
 
     @load_options.setter
@@ -140,4 +145,5 @@ def _on_rollback(session: Session, transaction: SessionTransaction) -> None:
 
 
 def _on_add(session: Session, state: Any) -> None:
-    orm_rows.settle_edit(state)
+    if isinstance(state, RebuiltState):
+        state.settle_edit()

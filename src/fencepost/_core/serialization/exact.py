@@ -137,7 +137,7 @@ class _Encoder:
         fields = [name for name in field_names(cls) or () if not name.startswith("__")]
         persistent, attributes = orm_rows.split_all([*rows], fields)
         for row in rows:  # A flusher or a job gets the edit.
-            orm_rows.settle_edit(getattr(row, orm_rows.STATE))
+            orm_rows.settle_edit(row)
         if hasattr(cls, "model_validate"):
             for row, state in zip(rows, attributes, strict=True):
                 state.update(instances.model_state(row))

@@ -26,7 +26,6 @@ from fencepost._core.serialization.partial_rows import (
 )
 
 STATE: Final = "_sa_instance_state"
-EDIT: Final = "fencepost_edit"
 RESULT_ROWS: Final = {
     "Row": ("sqlalchemy", "Row"),
     "Record": ("asyncpg", "Record"),
@@ -43,10 +42,10 @@ def note_session(database: Any) -> None:
         given_session.set(weakref.ref(database))
 
 
-def settle_edit(state: Any) -> None:
+def settle_edit(row: object) -> None:
     """Let commits ignore the edit of a rebuilt row, because something else will save it."""
-    if edit := vars(state).pop(EDIT, None):
-        edit.is_settled = True
+    if settle := getattr(getattr(row, STATE), "settle_edit", None):
+        settle()
 
 
 def mapper_of(cls: Any) -> Any:
