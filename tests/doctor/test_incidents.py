@@ -76,15 +76,13 @@ def test_failing_flush_is_found_on_a_cluster(cluster, namespace, tmp_path):
     assert "liked_at" in finding.text
 
 
-@pytest.mark.parametrize("is_reported", [True, False])
-def test_age_of_a_broken_tables_backlog_does_not_stop_likes(client, site, is_reported):
+@pytest.mark.parametrize("max_age", [0.001, 3600])
+def test_age_of_a_broken_tables_backlog_stops_likes(client, site, max_age):
     break_table(site, "likes")
-    if not is_reported:  # Negative control: the age counts without a rejection.
-        client.command("DEL", *client.command("KEYS", "*:failure"))
-    strict = client.likes("posts", store=SqlLikes(site.engine, **TABLES), max_age_dirty=0.001)
-    strict.like(1, "yan")  # The first like reads the backlog.
-    with contextlib.nullcontext() if is_reported else pytest.raises(Overloaded):
-        assert strict.like(1, "zoe").changed
+    likes = client.likes("posts", store=SqlLikes(site.engine, **TABLES), max_age_dirty=max_age)
+    likes.like(1, "yan")  # The first like reads the backlog.
+    with pytest.raises(Overloaded) if max_age < 1 else contextlib.nullcontext():
+        assert likes.like(1, "zoe").changed
 
 
 def test_old_backlog_is_told_from_a_delay_and_a_brief_lock(client, monkeypatch):

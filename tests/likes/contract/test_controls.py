@@ -67,7 +67,7 @@ BUGS = {
     ),
     "a score stops at zero": Bug(
         "UPDATE contract_post",
-        replace(r"score=\(", "score=max(0, "),
+        replace(r"score=(numbers\.\w+)", r"score=max(0, \1)"),
         BALLOT,
         reaction_cases.committed_and_failed_clicks,
         "counts",

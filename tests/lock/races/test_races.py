@@ -726,7 +726,7 @@ async def test_interrupted_release_stops_renewal(
 
     lease = await api.call(api.lock().acquire)
     with monkeypatch.context() as patched:
-        patched.setattr(type(lease), "reason", property(interrupted))
+        patched.setattr("fencepost.lock.lease.state.clock", interrupted)
         with pytest.raises(RuntimeError, match="time of this task"):
             await api.call(lease.release)
     assert lease not in api.renewer.leases()

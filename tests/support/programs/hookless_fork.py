@@ -93,8 +93,9 @@ def near_entry():
 
 def renewer_of_async_locks():
     async def renewer():
-        async with async_client.lock("async") as lease:
-            return id(lease._renewer)
+        lease = await async_client.lock("async").acquire()
+        await lease.release()
+        return id(lease._renewer)
 
     before = asyncio.run(renewer())
     inherited = async_client.lock_services()  # This keeps the id from being reused.

@@ -2,5 +2,5 @@
 
 ``api`` has the public classes, ``state`` has their state, and ``expiring`` has their deadline.
 ``renewer`` extends it. ``block`` implements ``with``, and ``scope`` detects that a holder has
-ended.
+ended. ``garbage`` finds the holders that only the garbage collector can end.
 """

@@ -1,8 +1,8 @@
 """A backend for ``django.tasks``, or for its backport ``django-tasks`` on Django 5.2.
 
-``framework`` chooses between the two. ``backend`` enqueues a task, ``runner`` runs an attempt, and
-``records`` keeps the details of its result. ``options`` configures one task, and ``schedules``
-repeats it.
+``framework`` chooses between the two. ``backend`` enqueues a task, and ``deferred`` holds it until
+the commit. ``runner`` runs an attempt, and ``records`` keeps the details of its result. ``options``
+configures one task, and ``schedules`` repeats it.
 
 Celery, huey and Dramatiq import the ``tasks`` of every installed app. Without a task framework, this
 package is therefore empty, and only importing one of its names raises ``ImproperlyConfigured``.
