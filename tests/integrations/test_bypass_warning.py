@@ -10,7 +10,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from werkzeug.local import LocalProxy
 
-from fencepost import AsyncClient
+from fencepost import AsyncClient, Refused
 from fencepost.cache.views.sessions import changes
 from fencepost.cache.views.uncommitted import name_write
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
@@ -168,6 +168,11 @@ def test_stamp_of_the_flask_guide(engine, cache, caplog, expire_on_commit, stamp
     current_user = LocalProxy(lambda: flask.g.user)
     exec(code, vars(sa) | {"app": app, "db": db, "User": User, "current_user": current_user})
 
+    if stamp == "control with assignment":
+        app.testing = True
+        with pytest.raises(Refused, match=r"would not save the change to User\.last_seen"):
+            app.test_client().get("/")
+        return
     for _ in range(3):
         with engine.begin() as connection:
             connection.execute(sa.update(User).values(last_seen=None))

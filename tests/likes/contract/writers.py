@@ -26,13 +26,13 @@ SIGNS = {
 POSTGRES = {
     "plain": (SINGLE, BATCH),
     "vote": (SINGLE, ARRAYS),
-    "generic": (ROWS, ROWS),
+    "generic": (SINGLE, ROWS),
     "soft": (SINGLE, ARRAYS),
     "generic_int": (SINGLE, ARRAYS),
     "generic_soft": (SINGLE, ARRAYS),
-    "ballot": (ARRAYS, ARRAYS),
-    "emoji": (ARRAYS, ARRAYS),
-    "generic_ballot": (ARRAYS, ARRAYS),
+    "ballot": (SINGLE, ARRAYS),
+    "emoji": (SINGLE, ARRAYS),
+    "generic_ballot": (SINGLE, ARRAYS),
 }
 # On SQLite, one writer removes rows, and one inserts them.
 SQLITE = {

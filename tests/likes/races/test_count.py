@@ -171,7 +171,8 @@ def test_the_same_change_applied_twice(make_lab: LabMaker, whole: bool) -> None:
     if not whole:
         lab.unlike(item, "u1")
     play = lab.run("f.claim f.commit g.claim g.commit", f=lab.flush(item), g=lab.flush(item))
-    play.run("f.ack g.ack")
+    # To g, a part of the journal that changes no row looks like a difference from SQL.
+    play.run("f.ack g.ack" if whole else "f.ack g.invalidate g.unlink g.ack")
     assert play.result("f").changed == 1
     assert play.result("g").changed == 0
     assert drifted(lab.engine) == []
