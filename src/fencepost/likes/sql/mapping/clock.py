@@ -24,7 +24,7 @@ from sqlalchemy import (
     type_coerce,
 )
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.types import TypeEngine
+from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from fencepost.likes.sql.mapping.ids import Decorated
 from fencepost.likes.sql.mapping.times import CONVERSION_ERRORS, UNIX_EPOCH, unix_time
@@ -75,6 +75,25 @@ class Clock:
             times = [*map(convert, times)]
         is_aware = bool(times) and getattr(times[0], "tzinfo", None) is not None
         return self.array_type if self._unit else DateTime(is_aware), [*map(str, times)]
+
+    def moment(self, microseconds: int) -> datetime:
+        """Return the value to compare the column with, for a time that was read from it.
+
+        It is naive if the type keeps naive times. PostgreSQL would move an aware one to its own zone.
+        """
+        aware = UNIX_EPOCH + microseconds * _MICROSECOND
+        if self._has_zone or self.converts_in_sql:
+            return aware
+        naive = aware.replace(tzinfo=None)
+        own = self._column.type.dialect_impl(self._dialect)
+        with contextlib.suppress(Exception):  # The type may reject a naive time.
+            steps = own.bind_processor(self._dialect), own.result_processor(self._dialect, None)
+            time: Any = naive
+            for step in filter(None, steps):
+                time = step(time)
+            if time == naive:
+                return naive
+        return aware if isinstance(self._column.type, TypeDecorator) else naive
 
     def _now(self, connection: Connection) -> Any:
         default = self._column.default

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import datetime
 import functools
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 from sqlalchemy import (
     BigInteger,
@@ -25,17 +24,16 @@ from sqlalchemy import (
     union_all,
 )
 from sqlalchemy.exc import DataError
-from sqlalchemy.types import TypeDecorator
 
 from fencepost._core.iterables import batches
 from fencepost.likes.sql.batches.postgres import array_literal, unnested
+from fencepost.likes.sql.mapping.clock import Clock
 from fencepost.likes.sql.mapping.ids import array_element_type
 from fencepost.likes.sql.mapping.lookup import equals_parameter
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.mapping.times import (
     CONVERSION_ERRORS,
     MICROSECONDS,
-    UNIX_EPOCH,
     microseconds,
     unreadable,
 )
@@ -82,9 +80,7 @@ def page(
     if at is not None and not (nullable and after is not None and after.at_us == NO_TIME):
         timed = _timed(id_column, at, where)
         if after is not None:
-            timed = timed.where(
-                _after_cursor(id_column, at, after, unit, texts=connection.dialect.name == "sqlite")
-            )
+            timed = timed.where(_after_cursor(tables, id_column, at, after))
         found = _fetch(connection, tables, timed.limit(limit), {})
         rows = [Like(id_, microseconds(time, tables.liked_at, unit)) for id_, time in found]
         if len(rows) == limit or not nullable:
@@ -242,25 +238,18 @@ def _untimed(id_column: Any, at: Any, where: ColumnElement[bool]) -> Any:
 
 
 def _after_cursor(
-    id_column: Column[Any], at: Column[Any], cursor: Cursor, unit: str | None, *, texts: bool
+    tables: LikeTables, id_column: Column[Any], at: Column[Any], cursor: Cursor
 ) -> ColumnElement[bool]:
-    """Select the rows after a cursor. ``texts`` is True if times are stored as strings."""
+    """Select the rows after a cursor."""
     lower = id_column < cursor.id
-    if unit is not None:
+    if (unit := tables.liked_at_unit) is not None:
         number = literal(cursor.at_us // MICROSECONDS[unit], BigInteger())
         return and_(at <= number, or_(at < number, lower))
-    moment = _time(cursor.at_us, at)
+    moment = cast("Clock", tables.clock).moment(cursor.at_us)
     earlier, same = at < moment, at == moment
-    if texts and not moment.microsecond:
+    if tables.dialect.name == "sqlite" and not moment.microsecond:
         # CURRENT_TIMESTAMP omits the fraction, so the same instant can be a smaller string.
         short = literal(moment.replace(tzinfo=None).isoformat(" "), String())
         earlier, same = at < short, or_(at == short, same)
     below = or_(earlier, and_(same, lower))
     return and_(at <= moment, below)  # The redundant bound lets an index seek to the cursor.
-
-
-def _time(micros: int, column: Column[Any]) -> datetime.datetime:
-    """Convert Unix microseconds to the column's kind of datetime. TypeDecorators get an aware one."""
-    moment = UNIX_EPOCH + datetime.timedelta(microseconds=micros)
-    aware = isinstance(column.type, TypeDecorator) or getattr(column.type, "timezone", False)
-    return moment if aware else moment.replace(tzinfo=None)
