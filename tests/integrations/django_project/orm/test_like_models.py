@@ -3,6 +3,7 @@
 import json
 import time
 import unittest
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -20,6 +21,7 @@ from django.utils import timezone
 
 from fencepost import OutcomeUnknown, Refused
 from fencepost.integrations.django.apps import create_tables
+from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes import cache_of, get_async_likes, get_likes, store_of
 from fencepost.integrations.django.orm import like_deletions
 from fencepost.integrations.django.orm.like_models import LikeModels
@@ -582,3 +584,49 @@ def test_forget_user_leaves_a_kind_of_item_that_has_no_cache(
         cache_of(name).forget_user(ann)
     other = "recipe" if name == "stories" else "story"
     assert kinds_left(site) == ([] if variant == "control" else [other])
+
+
+@pytest.fixture
+def become_tenant(site):
+    """Return a function after which a policy shows each connection only one item of a model."""
+    connection = connections["default"]
+    database = connection.settings_dict["NAME"]
+
+    def run(statements):
+        with connection.cursor() as cursor:
+            cursor.execute(statements)
+        connection.close()
+        get_engine("default").dispose()
+
+    def become(item):
+        table, role = item._meta.db_table, f'"tenant_{database}"'
+        run(f"""
+            CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};
+            ALTER TABLE {table} ENABLE ROW LEVEL SECURITY;
+            CREATE POLICY own ON {table} USING (id = current_setting('app.item')::uuid);
+            ALTER DATABASE "{database}" SET app.item = '{item.pk}';
+            ALTER DATABASE "{database}" SET role = {role}
+        """)
+
+    yield become
+    run(
+        f'SET ROLE NONE; ALTER DATABASE "{database}" RESET ALL; ALTER DATABASE "{database}" RESET role'
+    )
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+@pytest.mark.parametrize("block", [nullcontext, transaction.atomic])
+def test_forget_user_leaves_the_likes_of_items_that_a_policy_hides(
+    site, configure, become_tenant, caplog, block
+):
+    configure(FENCEPOST={**settings.FENCEPOST, "LIKES": {"images": KUDOS["images"]}})
+    [ann] = site.people(1)
+    ours, theirs = (site.Image.objects.create() for _ in range(2))
+    for image in (ours, theirs):
+        site.Kudos.objects.create(user_id=ann, picture=image.pk)
+    become_tenant(ours)
+    with block():
+        site.Image.objects.update(id=F("id"))  # In a transaction, this locks the item.
+        get_likes("images").forget_user(ann)
+    assert [*site.Kudos.objects.values_list("picture", flat=True)] == [theirs.pk]
+    assert "left 1 of the user's likes" in caplog.text

@@ -135,6 +135,9 @@ class ModelCache(SyncLikesBase):
         if (surplus := schema.totals_to_restore(saved)) is None:
             schema.subtract_likes(saved, [user])
         rows = like_deletions.rows_to_forget(schema, user)
+        if schema.may_hide_items():  # The other likes may be another tenant's.
+            visible = [*schema.items(saved).values_list(schema.item_id.attname, flat=True)]
+            rows = schema.likes(visible, [user])
         schema.remove(rows, before_hook=partial(schema.recount, surplus or {}))
         like_deletions.after_commit(schema, partial(submit_deletions, self), changed=saved)
         finish = _FinishForgetting(schema.model, partial(super().forget_user, user))
