@@ -280,6 +280,23 @@ def test_unsupported_statement_is_tried_once(engine, cause):
     assert (state(engine)[0], len(errors)) == (3, cause != "trigger")
 
 
+@pytest.mark.parametrize("column", ["extra", "liked_at"])
+def test_default_runs_once_for_the_first_like_beside_a_trigger(engine, column):
+    run(
+        engine,
+        "CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';"
+        "CREATE TRIGGER pass BEFORE INSERT ON votes FOR EACH ROW EXECUTE FUNCTION pass()",
+    )
+    calls = []
+    own = sa.MetaData()
+    items, rows = posts.to_metadata(own), votes.to_metadata(own)
+    counted = sa.Column(column, votes.c[column].type, default=lambda: calls.append(1))
+    rows.append_column(counted, replace_existing=True)
+    store = make_store(engine, item=items.c.id, count=items.c.likes, likes=rows)
+    assert store.commit(*claim(1)).changed == 1
+    assert (state(engine)[0], calls) == (1, [1])
+
+
 def test_custom_type_and_callable_parameter_run_for_each_like(engine):
     numbers = iter(range(100))
 
