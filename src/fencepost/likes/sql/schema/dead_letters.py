@@ -49,7 +49,7 @@ def record(
     """Store as many dead letters as fit, one per item and user. Return all with ``kept`` set."""
     if not poison:
         return ()
-    table = _table(ids)
+    table = table_of(ids)
     count_query = select(func.count()).where(table.c.scope == scope)
     room = max(KEPT_MAX - connection.execute(count_query).scalar_one(), 0)
     at = time.time()
@@ -120,7 +120,7 @@ def read(
     connection: Connection, ids: Ids, scope: str, limit: int, pair: tuple[Id, Id] | None
 ) -> list[DeadLetter]:
     """Return dead letters, newest first, optionally only that of one (item, user) pair."""
-    table = _table(ids)
+    table = table_of(ids)
     c = table.c
     newest = c.at_us.desc(), c.item, c.member
     query = _select_all(table, scope).order_by(*newest).limit(limit)
@@ -134,7 +134,7 @@ def read(
 
 def forget(connection: Connection, ids: Ids, scope: str, item: Id | None, user: Id | None) -> None:
     """Delete the dead letters of an item, or of a user if ``item`` is None."""
-    table = _table(ids)
+    table = table_of(ids)
     c = table.c
     if item is None:
         condition = _has_key(connection, c.member, ids.user_key(user))
@@ -147,7 +147,7 @@ def of_changes(
     connection: Connection, ids: Ids, scope: str, changes: Mapping[Id, Collection[Change]]
 ) -> list[tuple[DeadLetter, Change]]:
     """Return each change whose item and user have a dead letter, after that dead letter."""
-    table = _table(ids)
+    table = table_of(ids)
     # Nearly every flush ends here, so this query takes no list of items.
     if connection.execute(_any_of_scope(table), {"of_scope": scope}).first() is None:
         return []
@@ -180,7 +180,7 @@ def discard(connection: Connection, ids: Ids, scope: str, letters: Iterable[Dead
         for letter in letters
     ]
     if rows:
-        table = _table(ids)
+        table = table_of(ids)
         spelled = [
             row | {"item": item, "member": member}
             for row, item, member in _with_spellings(connection, table, rows)
@@ -209,7 +209,8 @@ def recorded_earlier(
     )
 
 
-def _table(ids: Ids) -> Table:
+def table_of(ids: Ids) -> Table:
+    """Return the table of a store's dead letters."""
     return next((schema.tables[0] for schema in extra_schemas(ids)), poisoned)
 
 
@@ -264,7 +265,7 @@ def _of_items(
     connection: Connection, ids: Ids, scope: str, items: Iterable[Id]
 ) -> list[DeadLetter]:
     """Return the dead letters of items whose ids the connection has already sent in this flush."""
-    table = _table(ids)
+    table = table_of(ids)
     keys = {*map(ids.item_key, items)}
     spellings = sorted({*keys, *map(charsets.encode_key, keys)})
     return _parse(ids, rows_in(connection, _select_all(table, scope), table.c.item, spellings))
