@@ -149,10 +149,13 @@ def test_attach_replaces_the_store_and_its_kinds(forum, server_url, fencepost_at
         assert (forum.columns(), other.columns()) == ((0, 0, 0), (0, 0, 2))
 
 
-def test_site_moves_from_a_like_cache_and_back(database_url, client):
-    with Forum(database_url) as forum:
+def test_site_moves_from_a_like_cache_and_back(database_url, client, server_url):
+    with (
+        Forum(database_url) as forum,
+        Client.from_url(server_url, namespace=client.namespace) as old_process,
+    ):
         store = forum.store(LIKES, where={"value": 1}, count=Post.ups)
-        likes = client.likes("upvotes", store=store, durability="committed", **OPTIONS)
+        likes = old_process.likes("upvotes", store=store, durability="committed", **OPTIONS)
         likes.like(1, 1, durability="behind")
         assert likes.drain(60) == 0
 

@@ -6,6 +6,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase
 
 from fencepost.likes import SqlLikes
+from fencepost.sql.types import exact_string
 
 OPTIONS = {
     "shards": 1,
@@ -44,7 +45,7 @@ class Emoji(Base):
     __tablename__ = "emoji"
     post_id = sa.Column(sa.ForeignKey(Post.id), primary_key=True)
     user_id = sa.Column(sa.ForeignKey(User.id), primary_key=True)
-    name = sa.Column(sa.String(300), primary_key=True)
+    name = sa.Column(exact_string(300), primary_key=True)
 
 
 LIKES = {"item": Post.id, "likes": Vote, "count": None, "liked_at": None}
