@@ -64,9 +64,28 @@ print(units())
 """
 
 
-@pytest.mark.parametrize("protected", ["yes", ""], ids=["protected", "control"])
+def run(program, server_url, namespace, folder, *, protected=True):
+    command = [sys.executable, "-c", LAZY + program, server_url, namespace, "yes" * protected]
+    return subprocess.check_output(command, cwd=folder, text=True).strip()
+
+
 @pytest.mark.parametrize("site", [SQLALCHEMY, DJANGO], ids=["sqlalchemy", "django"])
-def test_rolled_back_write_is_not_cached(server_url, namespace, tmp_path, site, protected):
-    command = [sys.executable, "-c", LAZY + site, server_url, namespace, protected]
-    units = subprocess.check_output(command, cwd=tmp_path, text=True)
-    assert int(units) == (10 if protected else 0)
+def test_rolled_back_write_is_not_cached(server_url, namespace, tmp_path, site):
+    assert run(site, server_url, namespace, tmp_path) == "10"
+
+
+@pytest.mark.parametrize("protected", [True, False], ids=["protected", "control"])
+@pytest.mark.parametrize(
+    ("module", "listeners"),
+    [
+        ("cache.views.sessions.sqlalchemy", "cache.views.sessions.listeners"),
+        ("integrations.django", "integrations.django.db.transactions"),
+    ],
+)
+def test_module_imports_its_listeners_at_once(tmp_path, module, listeners, protected):
+    program = f"""
+import importlib
+importlib.import_module("fencepost.{module}")
+print("fencepost.{listeners}" in sys.modules)
+"""
+    assert run(program, "", "", tmp_path, protected=protected) == str(protected)
