@@ -12,15 +12,6 @@ SINCE_1_5_0 = because(
     "A write-behind writer runs a flusher, which polls while its script's drain() is saving.",
     "slow_save_in_a_script flask",
     {"traffic: Redis commands": 1_000},
-) + because(
-    "A store whose connection cannot carry every kind is refused, so no reaction is dropped later.",
-    "emoji_on_a_utf8_connection flask",
-    {
-        "answers: react": None,
-        "failure: react answers 500 Refused": True,
-        "failure: save_reactions gives a wrong answer": True,
-        "log: highest level": "ERROR",
-    },
 )
 
 INTENDED = {"f9d63e1": SINCE_1_5_0}

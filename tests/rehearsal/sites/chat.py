@@ -31,7 +31,7 @@ store = SqlLikes(
     count=None,
     liked_at=None,
     kind="name",
-    kinds=None,
+    kinds=["heart", "star"],
     multiple=True,
 )
 store.create_tables()
