@@ -41,7 +41,13 @@ from fencepost.likes.store import Change, Id
 
 
 class PostgresWriter:
-    """Writes a batch in one statement, if the table holds only likes and is unique on the pair."""
+    """Writes a batch in one statement, if the table holds only likes and is unique on the pair.
+
+    Attributes:
+        has_triggers: Whether it has met a trigger, which may move the count, and therefore given up.
+    """
+
+    has_triggers = False
 
     def __init__(self, tables: LikeTables, counts: Counts) -> None:
         self._tables = tables
@@ -66,7 +72,7 @@ class PostgresWriter:
             times: The timestamp of each change, by version.
             new_versions: Rows for the version table.
         """
-        if not self._is_supported:
+        if self.has_triggers or not self._is_supported:
             return None
         tables = self._tables
         rows = [(item, change) for item, changes in fresh.items() for change in changes]
@@ -92,9 +98,8 @@ class PostgresWriter:
             if is_lasting(error):
                 self._is_supported = False
             raise
-        unchanged, counts_updated, has_triggers = row
-        if has_triggers:
-            self._is_supported = False
+        unchanged, counts_updated, self.has_triggers = row
+        if self.has_triggers:
             return None
         if not counts_updated:
             raise NoEffect(tables.items)

@@ -48,6 +48,8 @@ class HookFailed(Refused):
 class RowWriter:
     """The statements of one store. ``before_delete`` deletes the rows that refer to likes."""
 
+    needs_arrays = False
+
     def __init__(
         self, tables: LikeTables, reads: Reads, before_delete: BeforeDelete | None
     ) -> None:
@@ -96,10 +98,10 @@ class RowWriter:
         return [row | _fixed(self._tables.values) for row in self._rows(connection, likes)]
 
     def _arrays_for(self, connection: Connection, size: int) -> RowArrays | None:
-        """Return the array writer, if it is faster for a batch and has the same effect."""
-        if self._arrays is None or size < ARRAYS_FROM or self.observers.exist(connection):
-            return None
-        return self._arrays
+        """Return the array writer, if it is needed, or is faster for a batch and has the same effect."""
+        if self._arrays is None or self.needs_arrays:
+            return self._arrays
+        return None if size < ARRAYS_FROM or self.observers.exist(connection) else self._arrays
 
     def _removed_by(self, item: Id, change: Change) -> list[Any]:
         return [(item, change.user)]
