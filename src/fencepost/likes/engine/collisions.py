@@ -22,6 +22,11 @@ def register(cache: object, shards: ShardSet) -> None:
         shards.may_collide = _collision(shards) is not None
 
 
+def forget(cache: object) -> None:
+    """Ignore a like cache that the program can no longer get."""
+    _caches.pop(cache, None)
+
+
 def refuse(shards: ShardSet) -> None:
     """Raise ``Refused`` if a like cache collides with another one."""
     message = _collision(shards)

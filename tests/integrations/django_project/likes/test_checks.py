@@ -9,6 +9,7 @@ from django.conf import settings
 from django.core import checks
 from django.core.management import call_command
 from django.db import connection, connections
+from django.test import override_settings
 from sqlalchemy import event
 
 from fencepost import Refused
@@ -186,3 +187,16 @@ def test_advised_key_allows_a_second_soft_delete(site, declare, partial):
     with contextlib.nullcontext() if partial else pytest.raises(Refused, match="dead-lettered"):
         for liked in True, False, True, False:
             assert likes.set(site.answer, site.readers[0], liked=liked).count == liked
+
+
+@on_sqlite
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("keeps_first", [False, True], ids=["", "negative control"])
+def test_entry_of_overridden_settings_does_not_collide(keeps_first):
+    entry = settings.FENCEPOST["LIKES"]["posts"]
+    get_likes("posts").check()
+    first = {"posts": entry} if keeps_first else {}
+    with override_settings(FENCEPOST=settings.FENCEPOST | {"LIKES": first | {"others": entry}}):
+        collides = pytest.raises(Refused, match="can write the same row")
+        with collides if keeps_first else contextlib.nullcontext():
+            get_likes("others").check()

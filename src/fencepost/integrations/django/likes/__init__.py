@@ -17,8 +17,9 @@ from fencepost.integrations.django.likes.api import AsyncModelLikes, ModelLikes
 from fencepost.integrations.django.likes.reactions import AsyncModelReactions, ModelReactions
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.integrations.django.orm.like_models import LikeModels, watched_schemas
-from fencepost.integrations.django.orm.like_settings import database_of, has_kinds
+from fencepost.integrations.django.orm.like_settings import database_of, has_kinds, is_configured
 from fencepost.likes import LikeOptions
+from fencepost.likes.engine import collisions
 
 __all__ = [
     "AsyncModelLikes",
@@ -78,6 +79,9 @@ def _instance(api: Any, client: Any, name: str) -> Any:
             raise ImproperlyConfigured(
                 f"FENCEPOST['LIKES'][{name!r}] has {has} KIND; use get_{right}() or get_async_{right}()"
             )
+        for other in [*_instances.values()]:
+            if not is_configured(other.name):  # A test has overridden the settings.
+                collisions.forget(other)
         store = ModelStore(LikeModels(name, using))
         options = LikeOptions(**store.schema.config.get("OPTIONS", {}))
         likes = api(get_guard().wrap(client), name, store=store, options=options)
