@@ -6,7 +6,7 @@ import pytest
 
 from windows.console import Program
 
-collect_ignore_glob = [] if sys.platform == "win32" else ["test_*.py"]
+collect_ignore = [] if sys.platform == "win32" else ["test_commands.py", "test_drivers.py"]
 
 
 @pytest.fixture

@@ -1,11 +1,13 @@
 """A Python program in a console of its own, so that a test can press Ctrl-C there."""
 
+import signal
 import subprocess
 import sys
 import threading
 
 from support.until import until_sync
 
+ON_WINDOWS = sys.platform == "win32"
 TIMEOUT = 200
 CTRL_C = """
 import ctypes, sys
@@ -28,7 +30,7 @@ class Program:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             errors="replace",
-            creationflags=subprocess.CREATE_NO_WINDOW,
+            creationflags=subprocess.CREATE_NO_WINDOW if ON_WINDOWS else 0,
         )
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -48,6 +50,9 @@ class Program:
         assert text in self.output, self.output
 
     def press_ctrl_c(self):
+        if not ON_WINDOWS:
+            self._process.send_signal(signal.SIGINT)
+            return
         command = [sys.executable, "-S", "-c", CTRL_C, str(self._process.pid)]
         subprocess.run(command, input=b"", capture_output=True, check=True)
 

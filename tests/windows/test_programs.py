@@ -1,4 +1,7 @@
-"""The README's programs and the example blog run on Windows."""
+"""The README's programs and the example blog run on Windows.
+
+These tests also run on other systems, so a change that breaks them is noticed without Wine.
+"""
 
 import contextlib
 import re
@@ -7,12 +10,19 @@ import sqlite3
 import httpx
 import pytest
 
+from support.process import python_path
 from support.servers.ports import free_port
 from support.until import until_sync
-from windows.console import TIMEOUT
+from windows.console import ON_WINDOWS, TIMEOUT
 from windows.wine import ROOT
 
 MANAGE = ROOT / "examples" / "django_blog" / "manage.py"
+SETTINGS = """
+import os
+from blog.settings import *
+
+FENCEPOST["OPTIONS"] = {"namespace": os.environ["FENCEPOST_NAMESPACE"]}
+"""
 
 
 def test_readme_programs_run_with_from_url(start, server_url, namespace):
@@ -22,12 +32,20 @@ def test_readme_programs_run_with_from_url(start, server_url, namespace):
     from_url = f"from_url({server_url!r}, namespace={namespace!r}"
     for program, expected in examples:
         assert start("-c", program.replace('embedded("data"', from_url)).finish() == expected
-        assert "use a server by URL" in start("-c", program).finish(1)
+        if ON_WINDOWS:
+            assert "use a server by URL" in start("-c", program).finish(1)
 
 
 @pytest.fixture
 def manage(start, tmp_path):
-    return lambda *arguments, **env: start(MANAGE, *arguments, BLOG_DATA=str(tmp_path), **env)
+    """A function that starts a command of the blog, in the test's namespace of the shared server."""
+    (tmp_path / "namespaced_settings.py").write_text(SETTINGS)
+    blog = {
+        "BLOG_DATA": str(tmp_path),
+        "DJANGO_SETTINGS_MODULE": "namespaced_settings",
+        "PYTHONPATH": python_path(tmp_path),
+    }
+    return lambda *arguments, **env: start(MANAGE, *arguments, **blog, **env)
 
 
 def test_blog_serves_a_like_and_runs_a_task_until_ctrl_c(manage, tmp_path):
