@@ -1,7 +1,7 @@
 """Run delayed jobs in tests without waiting.
 
 The queue is real. ``advance`` moves due times, leases, rate and uniqueness windows closer instead of
-changing a clock. It stops at each due job, so retries and follow-up jobs run in the right order.
+changing a clock. It stops at each due job, so retries and follow-up jobs run when they are due.
 Result TTLs, absolute expiry times and schedules are not affected; test a schedule with ``preview``.
 """
 
@@ -48,6 +48,10 @@ def _check_inline(inline: object) -> bool:
 class AsyncDueJobs:
     """Runs the jobs of an async queue on demand, without waiting for their delays.
 
+    By default, jobs that are due together run concurrently, so their effects have no fixed order.
+    To assert an order, pass ``concurrency=1`` or ``inline=True``. Jobs then run one after another.
+    Those with the same delay, priority and limit keys run in the order in which they were sent.
+
     Args:
         jobs: The queue, with its tasks.
         concurrency: Number of jobs to run at once, unless ``inline`` is set.
@@ -85,6 +89,10 @@ class AsyncDueJobs:
 
 class DueJobs:
     """Runs the jobs of a sync queue on demand, without waiting for their delays.
+
+    By default, jobs that are due together run concurrently, so their effects have no fixed order.
+    To assert an order, pass ``concurrency=1`` or ``inline=True``. Jobs then run one after another.
+    Those with the same delay, priority and limit keys run in the order in which they were sent.
 
     Args:
         jobs: The queue, with its tasks.

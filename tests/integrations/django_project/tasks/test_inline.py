@@ -55,6 +55,30 @@ def test_sync_and_async_tasks_share_the_tests_rows(configure, alias):
 
 
 @on_sqlite
+@pytest.mark.parametrize(
+    ("alias", "options"),
+    [("default", {"inline": True}), (None, {"inline": True}), (None, {"concurrency": 1})],
+    ids=["outbox", "direct", "concurrency=1"],
+)
+def test_tasks_run_in_the_order_in_which_they_were_enqueued(configure, alias, options):
+    configure(FENCEPOST={**settings.FENCEPOST, "OUTBOX": alias})
+
+    @run
+    def _(self):
+        steps = []
+
+        @queue().middleware
+        def note(job):
+            steps.append(job.id)
+            yield
+            steps.append(job.id)
+
+        ids = [tasks.echo.enqueue(n).id for n in range(12)]
+        DueJobs(queue(), **options).run_due()
+        assert steps[::2] == steps[1::2] == ids
+
+
+@on_sqlite
 def test_outbox_rows_are_delivered_once_and_to_their_own_queue():
     @run
     def _(self):
