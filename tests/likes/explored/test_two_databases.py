@@ -9,7 +9,7 @@ from fencepost import Unavailable
 from fencepost._core import keys
 from fencepost.journal.pairing.owner import BIND, Owner
 from fencepost.journal.pairing.presence import Database, Lease
-from fencepost.journal.protocol import ERA, ShardId, open_now, open_shard
+from fencepost.journal.protocol import ShardId, open_now, open_shard
 from fencepost.likes.protocol import flush, state
 from fencepost.likes.protocol.shard import Shard
 from fencepost.testing import Faults, Scenario, explore
@@ -48,7 +48,7 @@ async def give_up():
 
 def scenario(bind=BIND, attempts=2, **options):
     """Each process likes as its own user, so a row shows which process accepted it."""
-    stores = {name: ModelLikes({"post": []}, {"likes:l:000": ERA + 1}) for name in ("live", "copy")}
+    stores = {name: ModelLikes({"post": []}, {"likes:l:000": 1}) for name in ("live", "copy")}
 
     async def process(name, io):
         async def shared_open():

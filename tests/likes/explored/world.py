@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from fencepost._core.keys import like_shard
 from fencepost._core.script import Call, Contract, Script
 from fencepost.errors import OutcomeUnknown, ServerError, Unavailable
-from fencepost.journal.protocol import ERA, ShardEpoch, dirty_items
+from fencepost.journal.protocol import ShardEpoch, dirty_items
 from fencepost.likes.protocol import audit, committer, durable, lifecycle, pages
 from fencepost.likes.protocol import state as protocol
 from fencepost.likes.protocol.cached import CacheReader
@@ -41,7 +41,7 @@ Likes = frozenset[tuple[int, int]]
 LIKE, UNLIKE = True, False
 SCOPE = "likes:n:000"
 IDENTITY = "a0:b0"
-EPOCH = ERA + 1  # A like cache's first epoch.
+EPOCH = 2  # Some scenarios need an earlier epoch, which has ended.
 FENCE = 20  # Not 0, so that a counter which restarts is detected.
 TINY = Sizes(page=1, bucket=3, piece=1)
 """Two or three likers take two buckets. Users 4 and 5 are in the first, and 1 to 3 in the second."""

@@ -13,7 +13,7 @@ import pytest
 from fencepost import AsyncClient, Client, Refused, Unavailable
 from fencepost._core.keys import like_shard
 from fencepost._core.port import run_sync
-from fencepost.journal.protocol import ERA, read_due
+from fencepost.journal.protocol import read_due
 from fencepost.likes import LikeOptions, SqlLikes
 from fencepost.likes.protocol import flush
 from fencepost.likes.protocol import state as protocol
@@ -211,7 +211,7 @@ async def test_client_follows_the_failover_and_reports_the_loss(pair: Pair, engi
         assert await likes.drain() == 0
     lost = [(event.count, set(event.items)) for event in events if isinstance(event, LikesLost)]
     assert lost == [(2, {"1", "2"})]
-    assert [event.epoch for event in events if isinstance(event, ShardOpened)] == [ERA + 1, ERA + 2]
+    assert [event.epoch for event in events if isinstance(event, ShardOpened)] == [1, 2]
     assert rows_of(engine, 1) == {"ann", "bob", "cid"}
     assert rows_of(engine, 2) == {"ann"}
     assert rows_of(engine, 3) == {"ann", "eve"}
