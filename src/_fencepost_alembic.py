@@ -1,8 +1,7 @@
 """The plugin that keeps Alembic's autogenerate from dropping fencepost's tables.
 
 Every ``import alembic`` loads this module, and fails if it does. It therefore lives outside the
-package and imports nothing from it: the application may use an older SQLAlchemy, or have an earlier
-fencepost first on its path.
+package and imports nothing from it: the application may use an older SQLAlchemy.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ from fencepost.testing import DueJobs
 from support.explore import mutate
 from support.worlds.jobs import QueueDriver, ack_with, done, make_job
 
+FAR_MS = 9_000_000_000_000
+
 
 @pytest.fixture
 def engine(tmp_path):
@@ -41,6 +43,25 @@ def test_key_belongs_to_its_task(client, options):
     assert keyed(queue, "c", ran, **options).send(7).created
 
 
+def block_plain_key(driver, key, until_ms):
+    """Store a block as 1.5.0 did, or with half a millisecond the copy that 2.0.0 adds to its own."""
+    driver.client.command("ZADD", driver.keys.remembered, repr(until_ms), f"k{key}")
+
+
+def test_ended_job_blocks_its_key_with_one_entry(driver):
+    driver.add(job := make_job("1", window="60000", key="k"))
+    worker = WorkerIdentity("a")
+    driver.turn(worker, 0, done(*driver.take(worker)))
+    assert driver.client.command("ZCARD", driver.keys.remembered) == 1
+    assert driver.verdicts(job._replace(id="2")) != ["created"]
+
+
+def test_stored_block_of_a_plain_key_still_drops_a_send(driver):
+    block_plain_key(driver, "k", FAR_MS)
+    assert driver.verdicts(make_job("1", window="60000", key="k")) != ["created"]
+    assert driver.verdicts(make_job("2", window="60000", key="other")) == ["created"]
+
+
 @pytest.mark.parametrize("check", ["is_taken", "has_owner"])
 def test_key_needs_its_owner_checks(driver, check):
     unchecked = QueueDriver(driver.client, mutate(SCRIPTS, "add", f" or {check}"))
@@ -48,6 +69,7 @@ def test_key_needs_its_owner_checks(driver, check):
     if check == "has_owner":
         worker = WorkerIdentity("a")
         driver.turn(worker, 0, done(*driver.take(worker)))
+        block_plain_key(driver, "k", FAR_MS + 0.5)
     other = first._replace(id="2", record=first.record.replace(b"task", b"mail"))
     assert unchecked.verdicts(other) != ["created"] == driver.verdicts(other)
 

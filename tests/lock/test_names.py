@@ -1,4 +1,4 @@
-"""The names that decorators lock. They equal those of 1.5.0, which holds the same locks in a deploy."""
+"""The names that decorators lock. They never change, because two releases share them in a deploy."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 from click.testing import CliRunner
 
-from fencepost import Client, OutcomeUnknown, Refused, Unavailable
+from fencepost import Client, OutcomeUnknown, Refused
 from fencepost._core.commands import parse_map
 from fencepost.cli import main
 from fencepost.server import installation, start, supervisor
@@ -37,23 +37,9 @@ def test_server_syncs_each_write_whatever_its_folder_has_recorded(data):
     assert installation.read(data).namespace == "shop"
 
 
-def test_joining_makes_a_running_server_sync_each_write(data):
+def test_server_for_tests_does_not_wait_for_the_disk(data):
     with start_for_tests(data) as server:
         assert fsync_policy(server.url) == b"everysec"
-        with Client.embedded(data, timeout=30) as client:
-            client.command("PING")
-        assert fsync_policy(server.url) == b"always"
-
-
-def test_server_that_cannot_be_made_to_sync_is_not_joined(data, monkeypatch):
-    monkeypatch.setattr("fencepost.server.launcher.JOIN_TIMEOUT", 0)
-    with start_for_tests(data) as server, Client.from_url(server.url, timeout=30) as client:
-        client.command("ACL", "SETUSER", "default", "-config")
-        with pytest.raises(Unavailable, match=r"did not accept appendfsync always \(-NOPERM"):
-            start(data)
-        client.command("ACL", "SETUSER", "default", "+config")
-        start(data).close()
-        assert fsync_policy(server.url) == b"always"
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ def read_entry(text: str) -> Entry:
 def expects_effect(entry: str) -> bool | None:
     """Return whether the cache expects an entry to change its rows, or None if it cannot know.
 
-    set.lua notes that with zeros before the sequence number, which 1.5.0 reads as the same number.
+    set.lua notes that with zeros before the sequence number.
     """
     seq = entry.rpartition(".")[2]
     return None if seq.startswith("00") else not seq.startswith("0")

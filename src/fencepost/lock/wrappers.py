@@ -132,8 +132,8 @@ def _generator_error(function: object) -> Refused:
 # -- Fill in a decorator's lock name, such as `"invoice:{number}"`, from the arguments of a call.
 #
 # A field is formatted as in an f-string, so that it matches `client.lock(f"invoice:{number}")`. A
-# type is accepted only if its equal values have one text. 1.5.0 holds the same locks during a deploy,
-# so a name may be refused, but never changed.
+# type is accepted only if its equal values have one text. Two releases must exclude each other during
+# a deploy, so a name may be refused, but never changed.
 
 _ACCEPTED: Final = (str, Integral, UUID, Standard.date, PurePosixPath, NoneType)
 

@@ -86,7 +86,7 @@ def test_pending_kind_that_the_column_cannot_store_fails_no_list(make_site, mari
     site = make_site(mariadb_url, kind_type=sa.String(9, "latin1_bin"))
     site.insert((1, 7, "a"))
     store = site.store()
-    store.check_tables = lambda: None  # 1.5.0 accepts such a kind.
+    store.check_tables = lambda: None  # Stored data may have such a kind.
     cache = site.open(store)
     cache.preload()
     cache.react(1, 8, "🎉")

@@ -39,7 +39,6 @@ _DISTANT = timedelta(days=300)
 
 def static_url(name: str) -> str:
     """Return a static file's URL. It includes a content hash, so browsers can cache it."""
-    # A process of 1.3 or earlier would mark its own version of the file as immutable under "?v=".
     return f"/static/{name}?hash={_static_hashes()[name]}"
 
 

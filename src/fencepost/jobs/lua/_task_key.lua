@@ -1,4 +1,4 @@
--- A key belongs to its task. A job stores it as it was sent, where 1.5.0 finds it, unless another task is using it.
+-- A key belongs to its task. A job stores it as it was sent, unless another task is using it.
 -- The job then stores the scoped form, which ends in '~' and a hash of the task's name.
 local function scoped_key(record, key) return key:match('^[^~]*') .. '~' .. redis.sha1hex(task_of(record)):sub(1, 12) end
 
@@ -15,7 +15,8 @@ local function key_of_task(q, record, key, now_ms)
   local user = used[3] or used[4]
   local other = user and redis.call('HGET', q.bodies, user:match('^%S+'))
   local is_taken = other and task_of(other) ~= task_of(record)
-  local has_owner = blocked[2] and blocked[2] % 1 > 0 -- See release_key().
+  -- A stored block of the plain form applies to all tasks. With half a millisecond, it is 2.0.0's copy of a scoped one.
+  local has_owner = blocked[2] and blocked[2] % 1 > 0
   local form = (used[1] or used[2] or blocked[1] or has_owner or is_taken) and scoped or plain
   if form == key then return key, record end
   local before, after = record:match('^(1 %d+ %d %d+ %S+ )%S+()')

@@ -7,9 +7,6 @@ local function release_key(q, id, window, key, now_ms)
   if window ~= 'p' and window ~= 'r' then
     local until_ms, scoped = now_ms + tonumber(window), scoped_key(redis.call('HGET', q.bodies, id), key)
     redis.call('ZADD', q.remembered, digits(until_ms), 'k' .. scoped)
-    -- 1.5.0 reads only the plain form. The half millisecond shows that this entry blocks no other task.
-    local marked = exact(until_ms + 0.5)
-    if key ~= scoped then redis.call('ZADD', q.remembered, marked, 'k' .. key) end
   end
 end
 

@@ -2,8 +2,7 @@
 
 The sender adds a field to a hash and waits for a reply. The process that deletes the field owns the
 request: either one flusher runs it, or the sender withdraws it. A request also has a deadline, so a
-flusher that starts later never runs one whose sender died. A flusher of 1.5.0 leaves a request that
-has the field ``listed``.
+flusher that starts later never runs one whose sender died.
 """
 
 from __future__ import annotations
@@ -80,8 +79,8 @@ async def send(
     if await io.run(commands.raw("HDEL", key, request_id)):
         raise Unavailable(
             "no flusher took the request, so nothing was changed. If no flusher can reach the "
-            "database, start one. If any still runs 1.5.0, upgrade it. Then try again. To include "
-            f"dead letters that are newer than the list, run {_command(action, pair is None)}"
+            "database, start one. Then try again. To include dead letters that are newer than the "
+            f"list, run {_command(action, pair is None)}"
         )
     raise OutcomeUnknown(f"a flusher has not finished the {action} yet; check the list again")
 
