@@ -87,7 +87,6 @@ class Deployment:
         own = {
             "timeout": self.timeout,
             "folder": str(self.folder),
-            "defaults": release.defaults,
         }
         return self.servers.config | own | self.settings
 

@@ -115,7 +115,7 @@ def deploy_with_votes(run):
 
 
 def replace_processes(run, visitors, release, name):
-    """Take the changelog's steps under traffic. ``Release.defaults`` is the change of the code."""
+    """Take the changelog's steps under traffic."""
     deployment = run.deployment
     retiring = list(deployment.processes)
     slug = f"post-{visitors.quiet}"
@@ -133,8 +133,6 @@ def replace_processes(run, visitors, release, name):
         visitors.proceed(rounds=1)  # The requests to the retiring processes end.
         run.stop(retiring)
         visitors.proceed(rounds=3)
-    run.observed[f"status: old values before the {name}'s clear()"] = visitors.has_old_values()
-    visitors.call("clear_headlines")
     visitors.check()
 
 

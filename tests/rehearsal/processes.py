@@ -43,11 +43,6 @@ class Release:
         subprocess.run([sys.executable, "-m", "compileall", "-q", source], check=True)
         return cls(source, fork_server)
 
-    @property
-    def defaults(self):
-        """The argument that the release's manual passes to a client."""
-        return {"defaults": "1.0"} if (self.source / "fencepost/_core/defaults.py").exists() else {}
-
 
 class Process:
     """A process group. Its output goes to the file ``output`` in the site's folder."""

@@ -35,7 +35,7 @@ store = SqlLikes(
     multiple=True,
 )
 store.create_tables()
-client = Client.from_url(CONFIG["redis"], namespace="chat", timeout=TIMEOUT, **CONFIG["defaults"])
+client = Client.from_url(CONFIG["redis"], namespace="chat", timeout=TIMEOUT)
 reactions = client.reactions("chat", store=store, options=LikeOptions(shards=SHARDS))
 
 

@@ -42,7 +42,7 @@ engine = create_async_engine(tables.database_url("asyncpg"), **tables.POOL)
 if CONFIG.get("tenants"):
     sa.event.listen(engine.sync_engine, "begin", tables.choose_tenant)
 
-client = AsyncClient.from_url(CONFIG["redis"], timeout=TIMEOUT, **CONFIG["defaults"])
+client = AsyncClient.from_url(CONFIG["redis"], timeout=TIMEOUT)
 cache = client.cache("posts", ttl=1800)
 catalog = client.cache("catalog", ttl=1800)
 store = AsyncSqlLikes(engine, **tables.like_store())
@@ -113,7 +113,7 @@ async def push_price(post: int, price: int) -> None:
 
 @queue.job()
 async def thumbnail(post: int) -> None:
-    async with AsyncClient.from_url(CONFIG["redis"], timeout=TIMEOUT, **CONFIG["defaults"]) as own:
+    async with AsyncClient.from_url(CONFIG["redis"], timeout=TIMEOUT) as own:
         await own.cache("thumbnails").set(str(post), "image")
     call_service("thumbnail", post)
 
@@ -380,11 +380,6 @@ async def edit_headline(slug, text):
         row = await session.get_one(Post, post_of(slug))
         row.title = text
         invalidate_on_commit(session, cache, cached_headline.key(slug=slug))
-
-
-@action
-async def clear_headlines():
-    await cached_headline.clear()
 
 
 @action

@@ -39,7 +39,7 @@ start_sentry(FlaskIntegration(), SqlalchemyIntegration())
 app = Flask("site")
 app.config["FENCEPOST_URL"] = CONFIG["redis"]
 app.config["FENCEPOST_OPTIONS"] = {"timeout": TIMEOUT}
-client = FlaskClient(namespace="site", **CONFIG["defaults"])
+client = FlaskClient(namespace="site")
 client.init_app(app)
 
 engine = sa.create_engine(tables.database_url("psycopg"), **tables.POOL)
@@ -117,7 +117,7 @@ def push_price(post: int, price: int) -> None:
 
 @queue.job()
 def thumbnail(post: int) -> None:
-    with Client.from_url(CONFIG["redis"], timeout=TIMEOUT, **CONFIG["defaults"]) as own:
+    with Client.from_url(CONFIG["redis"], timeout=TIMEOUT) as own:
         own.cache("thumbnails").set(str(post), "image")
     call_service("thumbnail", post)
 
@@ -433,11 +433,6 @@ def edit_headline(slug, text):
     session.get_one(Post, post_of(slug)).title = text
     invalidate_on_commit(session, cache, cached_headline.key(slug))
     session.commit()
-
-
-@action
-def clear_headlines():
-    cached_headline.clear()
 
 
 @action

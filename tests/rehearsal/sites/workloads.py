@@ -18,10 +18,10 @@ VALUE = {"id": 7, "title": "A lamp", "tags": ["home", "light"]}
 PAGE = list(range(20))
 
 if IS_ASYNC:
-    client = AsyncClient.from_url(CONFIG["redis"], timeout=TIMEOUT, **CONFIG["defaults"])
+    client = AsyncClient.from_url(CONFIG["redis"], timeout=TIMEOUT)
     store = AsyncSqlLikes(create_async_engine(tables.database_url("asyncpg")), **tables.STORE)
 else:
-    client = Client.from_url(CONFIG["redis"], timeout=TIMEOUT, **CONFIG["defaults"])
+    client = Client.from_url(CONFIG["redis"], timeout=TIMEOUT)
     store = SqlLikes(sa.create_engine(tables.database_url("psycopg")), **tables.STORE)
 cache = client.cache("posts", ttl=1800)
 # With a short delay, the number of flushes in a round would depend on the machine's load.

@@ -49,7 +49,6 @@ FENCEPOST = {
         }
     },
 }
-FENCEPOST |= {name.upper(): value for name, value in CONFIG["defaults"].items()}
 
 if size := CONFIG.get("pool_size"):
     pool = {"min_size": size, "timeout": 5}

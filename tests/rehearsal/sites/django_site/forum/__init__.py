@@ -1,1 +1,1 @@
-"""Votes and emoji. The site installs this app only for releases that have reactions."""
+"""Votes and emoji. The site installs this app only for the scenarios that need it."""
