@@ -1,4 +1,4 @@
-"""What release 1.5.0 can store in journal format 1: pending likes, a dead letter and cached hashes."""
+"""What release 1.5.0 stored in journal format 1: pending likes, a dead letter and cached hashes."""
 
 import sqlalchemy as sa
 
@@ -45,25 +45,6 @@ class Blog:
     def hashes(self):
         """Return the keys in which format 1 caches its items."""
         return self.client.command("KEYS", "*}:H:*")
-
-    def populate(self):
-        """Only release 1.5.0 can run this."""
-        with self.engine.begin() as connection:
-            counts = [(item, sum(post == item for post, _ in SAVED)) for item in ITEMS]
-            connection.execute(posts.insert().values(counts))
-            connection.execute(hearts.insert().values(sorted(SAVED)))
-            connection.exec_driver_sql(
-                f"CREATE TRIGGER no BEFORE INSERT ON hearts WHEN NEW.user_id = {REJECTED[1]} "
-                "BEGIN SELECT RAISE(ABORT, 'no'); END"
-            )
-        self.likes.finish_upgrade(undo=True)
-        self.likes.like(*REJECTED)
-        assert self.likes.drain(60) == 0
-        with self.engine.begin() as connection:
-            connection.exec_driver_sql("DROP TRIGGER no")
-        for pair in sorted(PENDING_LIKES | PENDING_UNLIKES):
-            self.likes.set(*pair, liked=pair in PENDING_LIKES)
-        assert self.formats() == {b"1"}
 
     def check(self):
         expected = (SAVED | PENDING_LIKES) - PENDING_UNLIKES

@@ -15,6 +15,7 @@ from compat.application import DECADE, KEYS, ORDER, USERS, Shop, campus, observa
 from compat.application_0_4 import Library
 from compat.application_0_11 import KINDS, Forum
 from compat.application_1_5 import Blog
+from compat.application_2_0 import FEATURES
 from fencepost import Client, FenceRefused
 from fencepost.doctor.schemas import SCHEMA_MODULES, load_schema
 from fencepost.jobs import outbox
@@ -119,7 +120,7 @@ def test_library_data_is_whole(client, engine):
     shop = Shop(client, engine)
     shop.order_source = None
     assert [shop.orders.get(key, lambda: None) for key in KEYS] == [ORDER] * len(KEYS)
-    assert shop.find_order(7) is None  # A function takes no result of another release.
+    assert shop.find_order(7) is None  # A miss, because the function captures this shop.
 
     assert shop.stock.get("tea", lambda: 1) == 2
     shop.stock_writes.drain()
@@ -147,7 +148,9 @@ def test_cached_likers_dead_letters_and_waiting_jobs_are_whole(embedded, engine)
 
 @pytest.mark.essential
 @pytest.mark.parametrize(
-    "fixture_folder", ["v0.11.1/reactions/sqlite", "v1.5.0/reactions/sqlite"], indirect=True
+    "fixture_folder",
+    [f"v{version}/reactions/sqlite" for version in ("0.11.1", "1.5.0", "2.0.0")],
+    indirect=True,
 )
 def test_cached_pending_and_dead_lettered_reactions_are_whole(embedded, engine):
     with Client.from_url(embedded.url, timeout=30) as client:
@@ -168,6 +171,41 @@ def test_pending_likes_and_dead_letters_of_format_1_are_whole(client, engine, re
     blog.check()
     assert blog.formats() == {b"2"}
     until_sync(lambda: not blog.hashes())
+
+
+@pytest.mark.parametrize("fixture_folder", ["v1.5.0/format-1/sqlite"], indirect=True)
+def test_adopting_an_empty_database_converts_every_shard_of_format_1(client, engine):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DELETE FROM fencepost_fence")
+    blog = Blog(client, engine)
+    blog.likes.adopt_database()
+    assert blog.formats() == {b"2"}
+    blog.check()
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("restarted", [False, True])
+@pytest.mark.parametrize("fixture_folder", ["v2.0.0/formats/sqlite"], indirect=True)
+def test_formats_that_2_0_added_are_whole(client, engine, restarted):
+    if not restarted:
+        hide_restart(client)
+    for feature in FEATURES:
+        feature(client, engine).check()
+
+
+@pytest.mark.parametrize("fixture_folder", ["v2.0.0/formats/sqlite"], indirect=True)
+def test_compressed_value_of_djangos_cache_is_whole(client, embedded):
+    [key] = client.command("KEYS", "*compressed")
+    assert b"compression.zstd" in client.command("GET", key)
+    program = f"from compat.application_2_0 import check_django; check_django({embedded.url!r})"
+    preloaded.DJANGO.run([sys.executable, "-c", program], cwd=HERE.parent, check=True)
+
+
+@pytest.mark.parametrize("fixture_folder", folders(["2.0.0"]), indirect=True)
+def test_cancellation_without_a_title_is_whole(embedded, database_url):
+    with campus(embedded.data.parent, database_url) as http:
+        notices = http.get("/api/users/ann/cancellations").json()["items"]
+    assert [(notice["activity"], notice["title"]) for notice in notices] == [(4, "")]
 
 
 def test_campus_data_is_whole(embedded, engine, database_url):
