@@ -5,12 +5,6 @@ import sys
 
 import msgspec
 
-import fencepost
-
-IS_OLD = fencepost.__version__ == "1.5.0"
-DEFAULTS = {"defaults": "1.0"} if IS_OLD else {}
-"""What the manual of each release passes to a client."""
-
 
 def answer_calls(site):
     """Call a method of ``site`` for each JSON line of the input, and print the outcome."""

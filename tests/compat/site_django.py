@@ -8,7 +8,7 @@ from django.conf import settings
 from django.core.cache import cache
 from django.core.management import call_command
 
-from compat.calls import DEFAULTS, answer_calls
+from compat.calls import answer_calls
 
 LIKES = {"MODEL": "blog.Like", "ITEM": "post", "USER": "user", "COUNT": "like_count"}
 
@@ -29,7 +29,6 @@ class Site:
                 "LOCATION": url,
                 "OPTIONS": {"namespace": namespace, "timeout": 60},
                 "LIKES": {"posts": LIKES | {"LIKED_AT": None}},
-                **{name.upper(): value for name, value in DEFAULTS.items()},
             },
         )
         django.setup()

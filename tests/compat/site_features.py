@@ -8,7 +8,7 @@ from decimal import Decimal
 import sqlalchemy as sa
 
 import fencepost
-from compat.calls import DEFAULTS, IS_OLD, answer_calls
+from compat.calls import answer_calls
 from fencepost import Client
 from fencepost.jobs import Backoff, outbox
 from fencepost.sql.gate import SqlGate
@@ -25,6 +25,11 @@ class Cart:
 
 
 LINES = {"total": Decimal("1.50"), "ids": (1, 2)}
+PRICES = {}
+
+
+def price(product: int, region: str = "eu") -> Price:
+    return Price(PRICES[product])
 
 
 class Site:
@@ -37,25 +42,21 @@ class Site:
     def open(self, url, namespace, database):
         self.engine = sa.create_engine(database)
         self.stack.callback(self.engine.dispose)
-        client = Client.from_url(url, namespace=namespace, timeout=60, **DEFAULTS)
+        client = Client.from_url(url, namespace=namespace, timeout=60)
         self.client = self.stack.enter_context(client)
         self.leases, self.sent, self.source = [], [], None
         self.gate = SqlGate(self.engine)
         self.gate.create_tables()
         outbox.create_tables(self.engine)
 
-        @client.cache("prices", beta=0).cached()
-        def price(product: int, region: str = "eu") -> Price:
-            return Price(self.source)
-
-        self.cached_price = price
+        self.cached_price = client.cache("prices", beta=0).cached()(price)
         self.drafts = client.cache("drafts", shards=2)
         self.writer = self.drafts.behind(self._save, gate=self.gate)
         self.carts = client.cache("carts", type=Cart, shards=1)
         self.totals = client.cache("totals", beta=0, shards=1)
         self.saved = []
         self.writers = [
-            cache.behind(self.saved.extend, gate=None, **({} if IS_OLD else {"auto_flush": False}))
+            cache.behind(self.saved.extend, gate=None, auto_flush=False)
             for cache in (self.carts, self.totals)
         ]
         self.queue = client.jobs("mail")
@@ -90,7 +91,7 @@ class Site:
         self.stack.close()
 
     def price(self, product, source):
-        self.source = source
+        PRICES[product] = source
         return self.cached_price(product).cents
 
     def invalidate(self, product):
@@ -141,6 +142,10 @@ class Site:
         outbox.Relay(self.client, self.engine).once()
         self.queue.worker().run(burst=True)
         return self.sent
+
+    def waiting(self):
+        counts = self.queue.count()
+        return counts.ready + counts.due
 
     def dead(self):
         return [job.reason for job in self.queue.dead.list()]

@@ -1,13 +1,12 @@
 """An application with a like cache and concurrent callers. It also runs on the last release."""
 
 import contextlib
-import dataclasses
 import random
 from concurrent.futures import ThreadPoolExecutor
 
 import sqlalchemy as sa
 
-from compat.calls import DEFAULTS, answer_calls
+from compat.calls import answer_calls
 from fencepost import Client
 from fencepost.likes import LikeOptions, SqlLikes
 
@@ -40,12 +39,9 @@ class Site:
         )
         store = SqlLikes(engine, item=items.c.id, count=items.c.like_count, likes=rows)
         store.create_tables()
-        client = Client.from_url(url, namespace=namespace, timeout=60, **DEFAULTS)
+        client = Client.from_url(url, namespace=namespace, timeout=60)
         self.stack.enter_context(client)
-        if any(each.name == "full_max" for each in dataclasses.fields(LikeOptions)):  # Up to 1.5.
-            options = options | {"full_max": FULL_MAX}
-        else:
-            LikeOptions.full_max = FULL_MAX
+        LikeOptions.full_max = FULL_MAX
         self.likes = client.likes("posts", store=store, options=LikeOptions(**options))
 
     def close(self):

@@ -42,18 +42,20 @@ async def test_both_releases_show_and_dismiss_a_cancellation_without_a_title(rel
         notices = (await api.get("/api/users/ada/cancellations")).json()["items"]
         return {notice["activity"]: notice["title"] for notice in notices}
 
-    untitled, titled = await make(old, title="Insult"), await make(old, title="Chess")
+    items = [await make(old, title="Insult") for _ in releases]
     with campus(new).engine.begin() as connection:  # The API is not this organiser.
         connection.exec_driver_sql("UPDATE activities SET organiser = 'tom'")
-    for item, api in ((untitled, new), (titled, old)):
+    for item, api in zip(items, releases, strict=True):
         (await old.put(f"/api/activities/{item}/seats/ada")).raise_for_status()
         (await api.delete(f"/api/activities/{item}")).raise_for_status()
     for api in releases:
-        assert await titles(api) == {untitled: "", titled: "Chess"}
+        assert await titles(api) == dict.fromkeys(items, "")
         await sign_in(as_browser(api))
         for path in ("/", "/seats"):
             page = (await api.get(path)).text
             assert page.count("so your seat is cancelled") == 2
             assert "Insult" not in page
-    await submit(old, f"/activities/{untitled}/dismiss")
-    assert await titles(new) == {titled: "Chess"}
+    await submit(old, f"/activities/{items[1]}/dismiss")
+    assert await titles(new) == {items[0]: ""}
+    await submit(new, f"/activities/{items[0]}/dismiss")
+    assert await titles(old) == {}

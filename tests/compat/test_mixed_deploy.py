@@ -60,16 +60,13 @@ def pair(request, processes, server_url, namespace, database, tmp_path):
         process.close()
 
 
-def test_cached_function_shares_its_invalidations_but_not_its_results(pair):
+def test_cached_function_shares_its_results_and_invalidations(pair):
     first, second = pair
-    assert first.price(7, source=100) == 100
-    assert second.price(7, source=200) == 200
-    assert first.price(7, source=100) == 100
-    assert (first.price(7, source=0), second.price(7, source=0)) == (100, 200)
+    assert (first.price(7, source=100), second.price(7, source=200)) == (100, 100)
     second.invalidate(7)
-    assert (first.price(7, source=300), second.price(7, source=301)) == (300, 301)
+    assert (first.price(7, source=300), second.price(7, source=301)) == (300, 300)
     second.clear()
-    assert (first.price(7, source=400), second.price(7, source=401)) == (400, 401)
+    assert (first.price(7, source=400), second.price(7, source=401)) == (400, 400)
 
 
 def test_write_behind_saves_the_last_value_of_either_release(pair, database):
@@ -82,17 +79,16 @@ def test_write_behind_saves_the_last_value_of_either_release(pair, database):
     assert dict(database.execute("SELECT * FROM drafts")) == {"a": "first", "b": "second"}
 
 
-def test_write_behind_keeps_types_for_the_other_release(pair, processes):
+def test_write_behind_keeps_types_for_the_other_release(pair):
     first, second = pair
     first.write_types()
-    # Without type=, the last release has turned the value into plain data before it stored it.
-    assert second.read_and_save_types() == [True, first is processes.new]
+    assert second.read_and_save_types() == [True, True]
 
 
-def test_last_release_treats_a_value_by_column_as_a_miss(pair, processes):
+def test_value_by_column_keeps_its_type_in_the_other_release(pair):
     first, second = pair
     first.total("1.50")
-    assert second.total("2.50") == ("'2.50'" if second is processes.old else "'1.50'")
+    assert second.total("2.50") == "Decimal('1.50')"
 
 
 def test_each_job_runs_once_in_the_other_release(pair):
@@ -117,11 +113,10 @@ def test_remembered_send_joins_a_job_of_the_other_release(pair):
     assert first.send_digest("early") == second.send_digest("late") == "early"
     until_sync(first.work)
     assert first.work() == ["late"]
-    # The last release neither stores nor reads the id of a joining send, so the job runs again.
-    first.send_digest("late")
-    second.send_digest("early")  # Both releases remember the id of the job itself.
-    until_sync(second.work)
-    assert second.work() == ["late"]
+    for process in pair:  # Both remember the job's own id, and that of the send that joined it.
+        process.send_digest("late")
+        process.send_digest("early")
+    assert first.waiting() == second.waiting() == 0
 
 
 def test_dead_job_is_replayed_by_the_other_release(pair):
@@ -142,14 +137,13 @@ def test_lock_excludes_the_other_release_and_tokens_increase(pair):
     assert first.acquire("lock") is None
 
 
-@pytest.mark.parametrize("pair", ["deploy"], indirect=True)
-def test_lock_that_waits_for_a_commit_excludes_the_last_release(pair):
-    old, new = pair
-    new.write_under_lock()
-    until_sync(lambda: old.owner().endswith("(until its transaction ends)"))
-    assert old.acquire("lock") is None
-    new.commit()
-    assert old.acquire("lock")
+def test_lock_that_waits_for_a_commit_excludes_the_other_release(pair):
+    first, second = pair
+    first.write_under_lock()
+    until_sync(lambda: second.owner().endswith("(until its transaction ends)"))
+    assert second.acquire("lock") is None
+    first.commit()
+    assert second.acquire("lock")
 
 
 def test_semaphore_counts_the_holders_of_both_releases(pair):

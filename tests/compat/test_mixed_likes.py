@@ -1,6 +1,5 @@
 """Processes of the last release and of this source share a like cache, and no like is lost."""
 
-import asyncio
 import contextlib
 import random
 import re
@@ -8,11 +7,9 @@ import re
 import httpx
 import pytest
 
-from compat.processes import CallFailed, started
-from fencepost._core.keys import like_shard
+from compat.processes import started
 from fencepost.dashboard import create_app
-from fencepost.likes.protocol import remote_replay
-from support.until import until, until_sync
+from support.until import until_sync
 from support.worlds.likes import NEVER, add_item, drifted, open_database, rows_of
 
 HOT, SMALL, EMPTY, POPULAR = ITEMS = (1, 2, 4, 5)  # Both shards have two of them.
@@ -40,7 +37,6 @@ class Installation:
 
     def __init__(self, client, engine, start):
         self.client, self.engine, self.start = client, engine, start
-        self.shards = [like_shard(client.namespace, "posts", number) for number in range(2)]
         self.likers = {HOT: set(), SMALL: {"fan0"}, EMPTY: set()}
         self.likers[POPULAR] = {f"fan{number}" for number in range(300)}
         for item, users in self.likers.items():
@@ -51,11 +47,8 @@ class Installation:
         with self.engine.begin() as connection:
             connection.exec_driver_sql(statement)
 
-    def formats(self):
-        return {self.client.command("HGET", shard.epoch_record, "v") for shard in self.shards}
-
-    def keys(self, kinds="*"):
-        return self.client.command("KEYS", f"{{{self.client.namespace}:*}}:{kinds}")
+    def keys(self):
+        return self.client.command("KEYS", f"{{{self.client.namespace}:*}}:*")
 
     def lose_redis_data(self):
         self.client.command("DEL", *self.keys())
@@ -139,12 +132,11 @@ def site(processes, client, server_url, namespace, tmp_path):
         yield Installation(client, engine, start)
 
 
-@pytest.fixture(params=[1, 2], ids="format-{}".format)
-def old(request, site):
-    """A process of the last release that has set the installation up, in either of its formats."""
+@pytest.fixture
+def old(site):
+    """A process of the last release that has set the installation up."""
     process = site.start("old")
-    process.finish_upgrade(undo=request.param == 1)
-    assert site.formats() == {b"%d" % request.param}
+    assert process.drain(60) == 0
     return process
 
 
@@ -165,14 +157,10 @@ def test_pending_changes_and_dead_letters_of_the_last_release_are_saved(site, ol
     assert new.dead_letters() == []
 
 
-@pytest.mark.parametrize("old", [2], indirect=True)
 @pytest.mark.parametrize("action", ["replay", "discard"])
-async def test_dashboard_changes_only_listed_dead_letters_beside_an_old_flusher(
-    site, old, monkeypatch, action
+async def test_old_flusher_changes_only_the_dead_letters_that_the_dashboard_listed(
+    site, old, action
 ):
-    def dead(process):
-        return {letter["user"] for letter in process.dead_letters()}
-
     site.reject(old, "ann")
     query = "kind=likes&name=posts"
     async with httpx.AsyncClient(
@@ -182,30 +170,11 @@ async def test_dashboard_changes_only_listed_dead_letters_beside_an_old_flusher(
     ) as http:
         page = (await http.get(f"/journal?{query}")).text
         form = {"letters": re.search(r'name="letters" value="(\w+)"', page)[1]}
-        path = f"/actions/{action}-dead-letters?{query}"
-        site.reject(old, "bob", "cy")
+        site.reject(old, "bob")
         old.start_flusher()
-
-        # Control: this flusher does take requests, if they have the form of 1.5.0.
-        key = remote_replay.requests_key(site.shards[0])
-        request = f'{{"action":"discard","pair":["{SMALL}","cy"],"deadline_ms":1e15}}'
-        with monkeypatch.context() as patch:
-            patch.setattr(remote_replay, "TIMEOUT", 3)
-            posted = asyncio.create_task(http.post(path, data=form))
-            await until(lambda: site.client.command("HLEN", key))
-            site.client.command("HSET", key, "control", request)
-            refused = await posted
-        await until(lambda: "cy" not in dead(old))
-        assert dead(old) == {"ann", "bob"}
-        assert refused.status_code == 503
-        assert re.search(r"nothing was changed.*runs 1\.5\.0, upgrade it", refused.text)
-
-        old.close()  # Only the flusher that leads takes requests.
-        new = site.start("new")
-        new.start_flusher()
-        accepted = await http.post(path, data=form)
-        assert accepted.status_code == 303, accepted.text
-    assert dead(new) == {"bob"}
+        response = await http.post(f"/actions/{action}-dead-letters?{query}", data=form)
+    assert response.status_code == 303, response.text
+    assert {letter["user"] for letter in old.dead_letters()} == {"bob"}
     assert rows_of(site.engine, SMALL) == ({"fan0", "ann"} if action == "replay" else {"fan0"})
 
 
@@ -215,22 +184,20 @@ def test_rolling_deploy_gives_exact_answers_in_both_releases(site, old):
     new = site.start("new")
     site.take_turns([old, new], 40, invalidate=False)
     site.take_turns([old, new], 40)
-    assert site.formats() == {b"2"}
-    until_sync(lambda: not site.keys("H:*"))
     site.assert_saved(new)
     site.assert_saved(old)
 
 
-@pytest.mark.parametrize("old", [1], indirect=True)
-def test_negative_control_releases_diverge_if_a_conversion_keeps_the_epoch(site, old):
-    site.take_turns([old], 10, invalidate=False)
-    for shard in site.shards:
-        site.client.command("HSET", shard.epoch_record, "v", 2)
-    with pytest.raises((AssertionError, CallFailed)):
-        site.take_turns([old, site.start("new")], 60, invalidate=False)
+def test_negative_control_deploy_fails_if_the_journal_is_lost(site, old):
+    new = site.start("new")
+    site.take_turns([old, new], 10, invalidate=False)
+    site.set(old, HOT, "dee", True)
+    site.lose_redis_data()
+    with pytest.raises(AssertionError):
+        site.assert_saved(new)
 
 
-def test_invalidation_reaches_the_last_release_before_any_conversion(site, old):
+def test_invalidation_reaches_the_last_release(site, old):
     site.set(old, SMALL, "ann", True)
     assert old.drain(60) == 0
     site.sql(f"DELETE FROM activities_likes WHERE activity_id = {SMALL} AND user_id = 'ann'")
@@ -247,7 +214,6 @@ def test_deploy_under_concurrent_traffic_and_flushers(site, old):
         with site.traffic(new) as proceed_too:
             proceed_too(200)
             proceed(100)
-    assert site.formats() == {b"2"}
     site.assert_saved(old)
     site.assert_saved(new)
 
@@ -264,22 +230,20 @@ def test_rollback_with_pending_changes_needs_no_command(site, old):
     site.assert_saved(old)
 
 
-def test_last_release_keeps_the_format_after_the_loss_of_redis_data(site, old):
+def test_both_releases_continue_after_the_loss_of_redis_data(site, old):
     new = site.start("new")
     site.take_turns([new], 10)
     assert new.drain(60) == 0
     site.lose_redis_data()
     site.take_turns([old], 5)
-    assert site.formats() == {b"2"}
     site.take_turns([old, new], 10)
     site.assert_saved(new)
 
 
-def test_adopting_an_empty_database_converts_every_shard(site, old):
+def test_adopting_an_empty_database_keeps_the_pending_likes_of_the_last_release(site, old):
     site.set(old, HOT, "ann", True)
     old.close()
     site.sql("DELETE FROM fencepost_fence")
     new = site.start("new")
     new.adopt_database()
-    assert site.formats() == {b"2"}
     site.assert_saved(new)

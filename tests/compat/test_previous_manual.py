@@ -10,15 +10,8 @@ import pytest
 
 from support.releases import PREVIOUS_RELEASE, ROOT, release_tree
 
-UPGRADE_STEPS = {
-    "You pass `defaults=`": (r', defaults="1\.0"|defaults="1\.0"(, )?', ""),
-    'Your Django settings have `"DEFAULTS"`': (r', "DEFAULTS": "1\.0"|"DEFAULTS": "1\.0",?', ""),
-    "Your pytest configuration has `fencepost_defaults`": (r"(?m)^fencepost_defaults = .*\n", ""),
-    "You call `behind()` without `gate=`": (r"(\.behind\(\w+)\b(?!.*gate=)", r"\1, gate=None"),
-}
-"""Maps the start of a row in the changelog to the edit that the row asks for."""
-REMOVED_PAGES = {"docs/defaults.md"}
-"""Its program compares the defaults versions."""
+UPGRADE_STEPS = {}
+"""Maps the start of a row in the changelog to its edit, as a pattern and a replacement."""
 
 
 def run_manual(folder, steps, *pages):
@@ -29,9 +22,8 @@ def run_manual(folder, steps, *pages):
         text = file.read_text(encoding="utf-8")
         for pattern, replacement in steps:
             text = re.sub(pattern, replacement, text)
-        if page.as_posix() not in REMOVED_PAGES:
-            (folder / page).parent.mkdir(parents=True, exist_ok=True)
-            (folder / page).write_text(text, encoding="utf-8")
+        (folder / page).parent.mkdir(parents=True, exist_ok=True)
+        (folder / page).write_text(text, encoding="utf-8")
     for name in ("conftest.py", "pyproject.toml"):
         shutil.copy(ROOT / name, folder)
     (folder / "tests").symlink_to(ROOT / "tests")
@@ -40,9 +32,9 @@ def run_manual(folder, steps, *pages):
     return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("row", UPGRADE_STEPS)
-def test_changelog_has_the_step(row):
-    assert f"| {row}" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+def test_changelog_has_every_step():
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert [row for row in UPGRADE_STEPS if f"| {row}" not in changelog] == []
 
 
 def test_readme_runs_after_the_upgrade_steps(tmp_path):
@@ -50,10 +42,11 @@ def test_readme_runs_after_the_upgrade_steps(tmp_path):
     assert result.returncode == 0, result.stdout
 
 
-def test_negative_control_readme_fails_without_the_steps(tmp_path):
-    result = run_manual(tmp_path, [], "README.md", "-x")
+def test_negative_control_readme_fails_if_it_uses_an_option_that_is_gone(tmp_path):
+    steps = [*UPGRADE_STEPS.values(), (r"\.cache\((\"\w+\")", r".cache(\1, gone=True")]
+    result = run_manual(tmp_path, steps, "README.md", "-x")
     assert result.returncode == 1
-    assert re.search(r"(Error|Refused): .*defaults", result.stdout), result.stdout
+    assert re.search(r"(Error|Refused): .*gone", result.stdout), result.stdout
 
 
 @pytest.mark.timeout(900)
