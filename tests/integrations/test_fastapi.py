@@ -6,6 +6,7 @@ import runpy
 import threading
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 from fastapi import FastAPI, Request
@@ -17,6 +18,9 @@ from fencepost.cache import NearOptions
 from fencepost.integrations.fastapi import lifespan
 from fencepost.jobs import outbox
 from support.until import until_sync
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
 
 
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
@@ -147,3 +151,16 @@ def test_existing_lifespan_gets_the_application_and_keeps_its_state(client):
     with TestClient(app) as http:
         assert http.get("/").json() == "Shop"
     assert closed == [False]
+
+
+def test_lifespan_may_be_annotated_with_an_import_for_type_checkers():
+    @asynccontextmanager
+    async def database(app: FastAPI) -> AsyncIterator[dict[str, str]]:
+        yield {"pool": "open"}
+
+    @contextmanager
+    def mail() -> Iterator[dict[str, str]]:
+        yield {"mail": "open"}
+
+    with TestClient(FastAPI(lifespan=lifespan(database, mail))) as web:
+        assert web.app_state == {"pool": "open", "mail": "open"}

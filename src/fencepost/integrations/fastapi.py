@@ -14,6 +14,7 @@ from contextlib import (
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from fencepost import AsyncClient, AsyncQuorum, Client, Quorum, Refused
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost.jobs import AsyncJobs, AsyncWorker, Jobs, Worker
 
 __all__ = ["lifespan"]
@@ -101,7 +102,7 @@ def _factory(service: object) -> Callable[..., object]:
 
 def _needs_app(factory: Callable[..., object]) -> bool:
     try:
-        inspect.signature(factory).bind()
+        lazy_signature(factory).bind()
     except TypeError:
         return True
     except ValueError:  # Some built-in functions have no signature.

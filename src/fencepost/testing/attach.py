@@ -15,6 +15,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from fencepost._core.aio import AsyncPort
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost._core.sync import SyncPort
 from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
@@ -177,7 +178,7 @@ def _install_checks() -> None:
 
 def _precede(kind: type, name: str, check: Callable[[Mapping[str, Any]], None]) -> None:
     method = getattr(kind, name)
-    signature = inspect.signature(method)
+    signature = lazy_signature(method)
 
     @functools.wraps(method)
     def checked(*args: Any, **kwargs: Any) -> Any:

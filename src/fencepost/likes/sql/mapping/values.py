@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, TypeAlias
 import sqlalchemy as sa
 from sqlalchemy.types import NullType, TypeDecorator, TypeEngine
 
+from fencepost._core.serialization.hints import lazy_signature
 from fencepost.errors import Refused
 from fencepost.likes.sql.mapping.ids import rows_in
 
@@ -117,7 +117,7 @@ def takes_pair(value: Any) -> bool:
         Refused: The function requires other arguments.
     """
     try:
-        signature = inspect.signature(value)
+        signature = lazy_signature(value)
     except TypeError, ValueError:  # It is no function, or a built-in one such as time.time.
         return False
     for arguments in ((), ("item", "user")):
