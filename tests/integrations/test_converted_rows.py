@@ -616,3 +616,8 @@ def test_refusal_quotes_no_key_of_a_column():
 
     with pytest.raises(Refused, match=r"\(name: string_type\)"):
         written(Shares, PlainUser(name={SECRET: 1}))
+
+
+def test_sequence_in_an_annotation_does_not_declare_the_rows_of_a_query(session):
+    rows = session.execute(sa.select(PlainUser.__table__)).all()
+    assert written(Sequence[Public], rows) == ([ANN], False)

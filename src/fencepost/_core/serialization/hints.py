@@ -1,4 +1,9 @@
-"""Resolve the annotations of functions and classes, for caches, locks and jobs."""
+"""Resolve the annotations of functions and classes, for caches, locks and jobs.
+
+Only this module evaluates annotations, because any of them can raise. A name may be imported under
+``TYPE_CHECKING``, be defined later, or come from a ``lazy import`` that fails. A decorator must not
+run such an import either, because its module may import the one that is still being defined.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +15,10 @@ import hashlib
 import inspect
 import operator
 import re
+import sys
 import types
 import typing
-from annotationlib import Format
+from annotationlib import Format, call_evaluate_function, get_annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -26,40 +32,109 @@ CONTAINERS: Final = (list, tuple, set, frozenset, dict)
 _VARIABLE: Final = re.compile(r"(?<![\w.])\w+")
 
 
+UNRESOLVED: Final = ("?", Any)
+"""What ``declared_types`` yields for a name that cannot be resolved."""
+
+
+class _Placeholder(type):
+    def __getattr__(cls, name: str) -> type:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return cls
+
+    def __getitem__(cls, args: Any) -> types.GenericAlias:
+        return types.GenericAlias(cls, args)
+
+
+class Unresolved(metaclass=_Placeholder):
+    """Replaces a missing name, so ``abc.Sequence[User]`` without ``abc`` is ``Unresolved[User]``."""
+
+
 def lazy_signature(function: Any) -> inspect.Signature:
-    """Return a signature even if an annotation names something that is not defined yet."""
-    return inspect.signature(_annotation_owner(function), annotation_format=Format.FORWARDREF)
+    """Return a signature even if an annotation names something that is not defined or imported yet."""
+    return _signature(function, imports=False)
 
 
-def _annotation_owner(function: Any) -> Any:
-    """Replace a closure that has an undefined annotation with a copy that has captured nothing.
+def _signature(function: Any, *, imports: bool) -> inspect.Signature:
+    owner = _annotation_owner(function, imports)
+    return inspect.signature(owner, annotation_format=Format.FORWARDREF)
 
-    Such an annotation becomes a ``ForwardRef``, which keeps its function alive.
-    """
+
+def _annotation_owner(function: Any, imports: bool) -> Any:
+    """Return a callable with the same signature, whose annotations are safe to evaluate."""
 
     def has_own_signature(wrapper: Any) -> bool:
         return inspect.ismethod(wrapper) or hasattr(wrapper, "__signature__")
 
     inner = inspect.unwrap(function, stop=has_own_signature)
-    if has_own_signature(inner) or not (inspect.isfunction(inner) and inner.__closure__):
+    if isinstance(inner, type) or hasattr(inner, "__signature__") or not callable(inner):
         return function
-    with contextlib.suppress(Exception):  # An annotation is an arbitrary expression.
-        inspect.get_annotations(inner)
+    if inspect.isfunction(inner):
+        return _safe_copy(inner, imports)
+    if isinstance(inner, functools.partial):
+        owner = _annotation_owner(inner.func, imports)
+        return functools.partial(owner, *inner.args, **inner.keywords)
+    method = inner if inspect.ismethod(inner) else inner.__call__
+    if inspect.ismethod(method):
+        return types.MethodType(_annotation_owner(method.__func__, imports), method.__self__)
+    return function
+
+
+def _safe_copy(function: types.FunctionType, imports: bool) -> types.FunctionType:
+    """Return a copy that has captured nothing and runs no lazy import, if the function needs one.
+
+    An undefined annotation becomes a ``ForwardRef``, which keeps its function alive.
+    """
+    annotate = function.__annotate__
+    if not imports and inspect.isfunction(annotate) and _names_lazy_import(annotate):
+        scope = _without_lazy_imports(annotate.__globals__)
+        annotate = types.FunctionType(annotate.__code__, scope, closure=annotate.__closure__)
+    elif not function.__closure__:
         return function
-    cells = tuple(types.CellType() for _ in inner.__closure__)
-    owner = types.FunctionType(inner.__code__, inner.__globals__, closure=cells)
-    for name in ("__annotate__", "__defaults__", "__kwdefaults__", "__type_params__"):
-        setattr(owner, name, getattr(inner, name))
+    else:
+        with contextlib.suppress(Exception):  # An annotation is an arbitrary expression.
+            get_annotations(function)
+            return function
+    cells = tuple(types.CellType() for _ in function.__closure__ or ())
+    owner = types.FunctionType(function.__code__, function.__globals__, closure=cells)
+    owner.__annotate__ = annotate
+    for name in ("__defaults__", "__kwdefaults__", "__type_params__"):
+        setattr(owner, name, getattr(function, name))
     return owner
 
 
-def resolve_hints(function: Any, unresolved: Any = Any) -> dict[str, Any]:
+def _names_lazy_import(annotate: types.FunctionType) -> bool:
+    values = map(annotate.__globals__.get, annotate.__code__.co_names)
+    return types.LazyImportType in map(type, values)
+
+
+def _without_lazy_imports(scope: dict[str, Any]) -> dict[str, Any]:
+    items = scope.copy().items()  # Another thread may add a global.
+    return {name: value for name, value in items if type(value) is not types.LazyImportType}
+
+
+def resolve_hints(function: Any, unresolved: Any = Any, *, imports: bool = True) -> dict[str, Any]:
     """Return the annotations of a callable by parameter name, and its result's as ``"return"``.
 
-    Each annotation is evaluated alone. One that fails, such as a name imported under
-    ``TYPE_CHECKING``, gives ``unresolved``. Call this on first use, when later classes exist.
+    Each annotation is evaluated alone. Call this on first use, when later classes exist.
+
+    Args:
+        function: Any callable.
+        unresolved: Replaces an annotation that fails, such as a name imported under
+            ``TYPE_CHECKING``. ``Unresolved`` gets the rest of that annotation as its argument.
+        imports: Whether to run lazy imports. A decorator passes False.
     """
-    return _Annotations(function, lazy_signature(function)).resolve(unresolved)
+    annotations = _Annotations(function, _signature(function, imports=imports))
+    return annotations.resolve(unresolved, imports=imports)
+
+
+def is_fully_resolved(function: Any) -> bool:
+    """Return whether all annotations of a function can be evaluated."""
+    try:
+        typing.get_type_hints(function)
+    except Exception:  # For example, a name is imported only under TYPE_CHECKING.
+        return False
+    return True
 
 
 def deferred_hints(function: Any, signature: inspect.Signature) -> Callable[..., dict[str, Any]]:
@@ -100,17 +175,56 @@ class _Annotations:
                 names[name] = cell.cell_contents
         return names
 
-    def resolve(self, unresolved: Any = Any) -> dict[str, Any]:
+    def resolve(self, unresolved: Any = Any, *, imports: bool = True) -> dict[str, Any]:
+        global_names = self._globals if imports else _without_lazy_imports(self._globals)
         local_names = self._locals()
         hints = {}
         for name, annotation in self._written.items():
-            holder = types.SimpleNamespace(__annotations__={name: annotation})
             try:
-                found = typing.get_type_hints(holder, self._globals, local_names)
-                hints[name] = _replace_self(found[name], self._qualname, self._globals)
+                found = _evaluate(annotation, global_names, local_names)
+                hints[name] = _replace_self(found, self._qualname, global_names)
             except Exception:  # An annotation is an arbitrary expression.
                 hints[name] = unresolved
+                if unresolved is Unresolved:
+                    rest = _evaluate_partly(annotation, global_names, local_names)
+                    hints[name] = types.GenericAlias(Unresolved, (rest,))
         return hints
+
+
+def _evaluate(annotation: Any, global_names: dict[str, Any], local_names: dict[str, Any]) -> Any:
+    holder = types.SimpleNamespace(__annotations__={"hint": annotation})
+    return typing.get_type_hints(holder, global_names, local_names)["hint"]
+
+
+def _evaluate_partly(
+    annotation: Any, global_names: dict[str, Any], local_names: dict[str, Any]
+) -> Any:
+    """Evaluate an annotation with ``Unresolved`` for each missing name, or else for all of it."""
+    try:
+        return _evaluate(annotation, global_names, local_names)
+    except NameError as error:
+        if error.name and error.name not in local_names:
+            return _evaluate_partly(
+                annotation, global_names, {**local_names, error.name: Unresolved}
+            )
+    except Exception:  # An annotation is an arbitrary expression.
+        return Unresolved
+    return Unresolved
+
+
+def _module_names(owner: Any) -> dict[str, Any]:
+    return getattr(sys.modules.get(owner.__module__), "__dict__", {})
+
+
+def aliased_type(hint: Any) -> Any:
+    """Return the value of a ``NewType`` or of a ``type`` statement, or else ``hint`` itself."""
+    try:
+        return getattr(hint, "__supertype__", None) or getattr(hint, "__value__", hint)
+    except Exception:  # A type statement is evaluated only now.
+        with contextlib.suppress(Exception):
+            written = call_evaluate_function(hint.evaluate_value, Format.FORWARDREF)
+            return _evaluate_partly(written, _module_names(hint), {})
+        return Unresolved
 
 
 def _unevaluated_names(hint: Any) -> Iterator[str]:
@@ -202,11 +316,13 @@ def _layout(cls: Any) -> list[Any]:
     return [*sorted(fields), *stored_names]
 
 
-def declared_types(annotation: Any, seen: set[type] | None = None) -> Iterator[tuple[str, Any]]:
+def declared_types(
+    annotation: Any, seen: set[type] | None = None, *, by_field: bool = False
+) -> Iterator[tuple[str, Any]]:
     """Yield every type that an annotation mentions, including the types of fields.
 
     Each type comes with a description that is the same in every process. ``Any`` stands for a part
-    whose type is not declared.
+    whose type is not declared. ``by_field`` is passed to ``field_types``.
     """
     seen = set() if seen is None else seen
     origin, args = typing.get_origin(annotation), typing.get_args(annotation)
@@ -216,26 +332,32 @@ def declared_types(annotation: Any, seen: set[type] | None = None) -> Iterator[t
         return
     if origin is typing.Annotated:
         args = args[:1]
+    elif cls is Unresolved:
+        yield UNRESOLVED
     elif cls is object or isinstance(cls, typing.TypeVar) or (cls in CONTAINERS and not args):
         yield str(cls), Any
     elif isinstance(cls, type):
         yield cls.__qualname__, cls
         if cls not in seen:
             seen.add(cls)
-            for name, field_type in field_types(cls).items():
+            for name, field_type in field_types(cls, by_field=by_field).items():
                 yield name, cls
-                yield from declared_types(field_type, seen)
+                yield from declared_types(field_type, seen, by_field=by_field)
     elif hasattr(cls, "__supertype__"):  # It is a NewType.
         args = (cls.__supertype__,)
-    elif hasattr(cls, "__value__") and cls not in seen:  # It comes from a type statement.
+    elif (value := aliased_type(cls)) is not cls and cls not in seen:
         seen.add(cls)
-        args = (cls.__value__, *args)
+        args = (value, *args)
     for arg in args:
-        yield from declared_types(arg, seen)
+        yield from declared_types(arg, seen, by_field=by_field)
 
 
-def field_types(cls: Any) -> dict[str, Any]:
-    """Return the declared type of each field or mapped attribute of a class."""
+def field_types(cls: Any, *, by_field: bool = False) -> dict[str, Any]:
+    """Return the declared type of each field or mapped attribute of a class.
+
+    If one annotation cannot be resolved, all fields are ``Any``, and stored fingerprints depend on
+    that. With ``by_field``, only the missing names are replaced, by ``Unresolved``.
+    """
     mapped = {} if orm_rows.mapper_of(cls) is None else orm_rows.attribute_types(cls)
     if hasattr(cls, "model_validate"):
         # Forward references are otherwise resolved only by the first validation.
@@ -248,5 +370,19 @@ def field_types(cls: Any) -> dict[str, Any]:
     try:
         return typing.get_type_hints(cls, localns={cls.__name__: cls})
     except Exception:  # An annotation is an arbitrary expression.
+        if by_field:
+            return _partial_field_types(cls)
         keys = [*getattr(cls, "__required_keys__", ()), *getattr(cls, "__optional_keys__", ())]
         return dict.fromkeys(field_names(cls) or sorted(keys), Any)
+
+
+def _partial_field_types(cls: type) -> dict[str, Any]:
+    fields = {}
+    for base in reversed(cls.__mro__):
+        try:
+            written = get_annotations(base, format=Format.FORWARDREF)
+        except Exception:  # An annotation is an arbitrary expression.
+            written = {base.__name__: Unresolved}
+        for name, annotation in written.items():
+            fields[name] = _evaluate_partly(annotation, _module_names(base), {cls.__name__: cls})
+    return fields
