@@ -187,3 +187,14 @@ def test_names_and_messages_are_printed_as_text(run, tmp_path):
     assert r"[/x]\x1b" in output
     assert r"bad\x07" in output
     assert not set(output) & {"\x1b", "\x07"}
+
+
+def test_factory_is_found_if_scenario_is_imported_for_type_checkers(
+    run: Callable[..., Result], tmp_path: Path
+) -> None:
+    source = SCENARIOS.replace("from __future__ import annotations", "")
+    source = source.replace(
+        "from fencepost.testing import Scenario", "from fencepost import testing"
+    )
+    (tmp_path / "counters.py").write_text(source.replace("Scenario(", "testing.Scenario("))
+    assert "reads_then_writes" in run().output

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fencepost._core.serialization.hints import lazy_signature
+from fencepost._core.serialization.hints import lazy_signature, resolve_hints
 from fencepost.errors import Refused
 from fencepost.testing.explorer.engine import Engine
 from fencepost.testing.explorer.graph import Graph
@@ -213,4 +213,7 @@ def _is_factory(function: Callable[..., Any], module: ModuleType) -> bool:
         for parameter in signature.parameters.values()
         if parameter.default is parameter.empty and parameter.kind not in optional
     ]
-    return not needed and signature.return_annotation in (Scenario, "Scenario")
+    if needed:
+        return False
+    written = getattr(signature.return_annotation, "__forward_arg__", signature.return_annotation)
+    return written == "Scenario" or resolve_hints(function).get("return") is Scenario
