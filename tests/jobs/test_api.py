@@ -672,6 +672,7 @@ async def test_queue_limit_applies_across_workers(aclient: AsyncClient) -> None:
         nonlocal running, maximum
         running += 1
         maximum = max(maximum, running)
+        await until(lambda: maximum >= 3)
         await asyncio.sleep(0)
         running -= 1
 

@@ -83,7 +83,7 @@ async def test_a_short_delay_does_not_wait_for_a_long_one(aclient: AsyncClient) 
     async def note(name: str) -> None:
         order.append(name)
 
-    async with working(mail):
+    async with working(mail, concurrency=1):
         await note.after(hours=1).send("long")
         # One call adds both jobs, so their delays count from the same moment.
         await mail.add_many([note.after(0.4).message("short"), note.after(0.1).message("shorter")])

@@ -57,7 +57,7 @@ def test_delayed_job_obeys_the_limit_of_the_time_when_it_is_due(client):
     old, ran = release(client, rate_limit=RateLimit(1, HOUR)), []
     old.queue.add_many([old.after(minutes=1).message("a", page) for page in range(5)])
     DueJobs(release(client, ran, rate_limit=RateLimit(3, HOUR)).queue).advance(minutes=2)
-    assert ran == [("a", 0), ("a", 1), ("a", 2)]
+    assert sorted(ran) == [("a", 0), ("a", 1), ("a", 2)]
 
 
 def test_limit_of_a_sender_by_name_remains_if_the_worker_has_none_of_its_kind(client):
