@@ -1,24 +1,13 @@
-"""A row is not cached whole if a name that cannot be resolved could stand for a public schema."""
+"""A function whose return annotation cannot be resolved gives its callers what it returns itself."""
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, TypedDict
+from typing import TYPE_CHECKING
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from fencepost import Refused
-from fencepost.cache import Codec
-
 if TYPE_CHECKING:
-    from collections import abc
-    from collections.abc import Sequence
-    from decimal import Decimal
-
-    from schemas import Hidden
-
-SECRET = "example-hash"
-PICKLE = {"format": "pickle", "secret": "s" * 16}
+    from models import Member
 
 
 class Base(orm.DeclarativeBase):
@@ -31,119 +20,47 @@ class User(Base):
     password_hash: orm.Mapped[str]
 
 
-@dataclass
-class Public:
-    id: int
+type Alias = Member
 
 
-@dataclass
-class Account:
-    id: int
-    balance: Decimal | None = None
-
-
-class AccountTuple(NamedTuple):
-    id: int
-    balance: Decimal | None = None
-
-
-class AccountDict(TypedDict, total=False):
-    id: int
-    balance: Decimal
-
-
-@dataclass
-class Owned:
-    owner: User
-    balance: Decimal | None = None
-
-
-type PublicUsers = Sequence[Public]
-type Users = Sequence[User]
+def by_name() -> Member: ...
+def by_alias() -> Alias: ...
 
 
 @pytest.fixture
 def session():
     engine = sa.create_engine("sqlite://")
     Base.metadata.create_all(engine)
-    with orm.Session(engine) as session:
-        session.add(User(id=1, password_hash=SECRET))
+    with orm.Session(engine, expire_on_commit=False) as session:
+        session.add(User(id=1, password_hash="example-hash"))
         session.commit()
         yield session
     engine.dispose()
 
 
-def stored(client):
-    keys = client.command("KEYS", f"*{client.namespace}*:v")
-    return b"".join(client.command("GET", key) for key in keys)
+@pytest.fixture(params=[by_name, by_alias])
+def cached(request, client):
+    """Cache a function that returns a value. Return it with its cache and the list of its calls."""
+
+    def cached(value):
+        cache, calls = client.cache("c"), []
+
+        def load():
+            calls.append(1)
+            return value
+
+        load.__annotate__ = request.param.__annotate__
+        return cache, cache.cached("user", complete_key=True)(load), calls
+
+    return cached
 
 
-def hidden_schema() -> list[Hidden]: ...
-def hidden_container() -> Sequence[Public]: ...
-def quoted() -> "Sequence[Public]": ...
-def alias() -> PublicUsers: ...
-def dataclass_field() -> list[Account]: ...
-def tuple_field() -> list[AccountTuple]: ...
-def dict_field() -> list[AccountDict]: ...
+def test_row_that_the_function_returns_is_cached(cached, session):
+    _, user, calls = cached(session.get(User, 1))
+    assert [(type(user()), user().id), len(calls)] == [(User, 1), 1]
 
 
-def returning(value, annotated):
-    """Return a function with the annotation of another, and the list of its calls."""
-    calls = []
-
-    def load():
-        calls.append(1)
-        return value
-
-    load.__annotate__ = annotated.__annotate__
-    return load, calls
-
-
-@pytest.mark.parametrize("settings", [{}, PICKLE], ids=["msgpack", "pickle"])
-@pytest.mark.parametrize("selected", [User, User.__table__], ids=["mapped", "result"])
-@pytest.mark.parametrize(
-    "annotated",
-    [hidden_schema, hidden_container, quoted, alias, dataclass_field, tuple_field, dict_field],
-)
-def test_row_that_the_annotation_does_not_name_is_returned_uncached(
-    client, session, caplog, annotated, selected, settings
-):
-    result = session.execute(sa.select(selected))
-    rows = (result.scalars() if selected is User else result).all()
-    load, calls = returning(rows, annotated)
-    users = client.cache("c", codec=Codec(**settings)).cached("users")(load)
-    assert users() == users() == rows
-    assert len(calls) == 2
-    assert SECRET.encode() not in stored(client)
-    assert "import it at run time" in caplog.text
-
-
-def named() -> Sequence[User]: ...
-def named_after_a_module() -> abc.Sequence[User] | None: ...
-def named_and_quoted() -> "Sequence[User]": ...
-def named_in_alias() -> Users: ...
-def named_in_field() -> Owned: ...
-
-
-@pytest.mark.parametrize(
-    "annotated", [named, named_after_a_module, named_and_quoted, named_in_alias, named_in_field]
-)
-def test_row_that_the_rest_of_the_annotation_names_is_cached(client, session, annotated):
-    row = session.get(User, 1)
-    load, calls = returning(Owned(row) if annotated is named_in_field else [row], annotated)
-    users = client.cache("c").cached("users")(load)
-    users()
-    users()
-    assert len(calls) == 1
-    assert SECRET.encode() in stored(client)
-
-
-def test_type_of_the_cache_still_converts_the_row(client, session):
-    load, _ = returning([session.get(User, 1)], hidden_schema)
-    assert client.cache("c", type=list[Public]).cached("users")(load)() == [Public(1)]
-
-
-def test_row_is_not_pickled_whole_under_a_type_with_an_unresolved_field(client, session):
-    cache = client.cache("c", codec=Codec(AccountTuple, **PICKLE))
-    with pytest.raises(Refused, match="User row"):
-        cache.set("user", session.get(User, 1))
+def test_row_that_other_code_writes_reaches_no_caller(cached, session):
+    cache, profile, _ = cached({"id": 1})
+    cache.write_through(profile.key(), session.get(User, 1), lambda _: session.commit())
+    assert profile() == {"id": 1}

@@ -15,10 +15,9 @@ import hashlib
 import inspect
 import operator
 import re
-import sys
 import types
 import typing
-from annotationlib import Format, call_evaluate_function, get_annotations
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -30,24 +29,6 @@ from fencepost._core.serialization.dates import replaced_class
 
 CONTAINERS: Final = (list, tuple, set, frozenset, dict)
 _VARIABLE: Final = re.compile(r"(?<![\w.])\w+")
-
-
-UNRESOLVED: Final = ("?", Any)
-"""What ``declared_types`` yields for a name that cannot be resolved."""
-
-
-class _Placeholder(type):
-    def __getattr__(cls, name: str) -> type:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        return cls
-
-    def __getitem__(cls, args: Any) -> types.GenericAlias:
-        return types.GenericAlias(cls, args)
-
-
-class Unresolved(metaclass=_Placeholder):
-    """Replaces a missing name, so ``abc.Sequence[User]`` without ``abc`` is ``Unresolved[User]``."""
 
 
 def lazy_signature(function: Any) -> inspect.Signature:
@@ -121,7 +102,7 @@ def resolve_hints(function: Any, unresolved: Any = Any, *, imports: bool = True)
     Args:
         function: Any callable.
         unresolved: Replaces an annotation that fails, such as a name imported under
-            ``TYPE_CHECKING``. ``Unresolved`` gets the rest of that annotation as its argument.
+            ``TYPE_CHECKING``.
         imports: Whether to run lazy imports. A decorator passes False.
     """
     annotations = _Annotations(function, _signature(function, imports=imports))
@@ -180,51 +161,24 @@ class _Annotations:
         local_names = self._locals()
         hints = {}
         for name, annotation in self._written.items():
+            holder = types.SimpleNamespace(__annotations__={name: annotation})
             try:
-                found = _evaluate(annotation, global_names, local_names)
-                hints[name] = _replace_self(found, self._qualname, global_names)
+                found = typing.get_type_hints(holder, global_names, local_names)
+                hints[name] = _replace_self(found[name], self._qualname, global_names)
             except Exception:  # An annotation is an arbitrary expression.
                 hints[name] = unresolved
-                if unresolved is Unresolved:
-                    rest = _evaluate_partly(annotation, global_names, local_names)
-                    hints[name] = types.GenericAlias(Unresolved, (rest,))
         return hints
 
 
-def _evaluate(annotation: Any, global_names: dict[str, Any], local_names: dict[str, Any]) -> Any:
-    holder = types.SimpleNamespace(__annotations__={"hint": annotation})
-    return typing.get_type_hints(holder, global_names, local_names)["hint"]
-
-
-def _evaluate_partly(
-    annotation: Any, global_names: dict[str, Any], local_names: dict[str, Any]
-) -> Any:
-    """Evaluate an annotation with ``Unresolved`` for each missing name, or else for all of it."""
-    try:
-        return _evaluate(annotation, global_names, local_names)
-    except NameError as error:
-        if error.name and error.name not in local_names:
-            return _evaluate_partly(
-                annotation, global_names, {**local_names, error.name: Unresolved}
-            )
-    except Exception:  # An annotation is an arbitrary expression.
-        return Unresolved
-    return Unresolved
-
-
-def _module_names(owner: Any) -> dict[str, Any]:
-    return getattr(sys.modules.get(owner.__module__), "__dict__", {})
-
-
 def aliased_type(hint: Any) -> Any:
-    """Return the value of a ``NewType`` or of a ``type`` statement, or else ``hint`` itself."""
+    """Return the value of a ``NewType`` or of a ``type`` statement, or else ``hint`` itself.
+
+    A value that cannot be resolved is ``object``.
+    """
     try:
         return getattr(hint, "__supertype__", None) or getattr(hint, "__value__", hint)
     except Exception:  # A type statement is evaluated only now.
-        with contextlib.suppress(Exception):
-            written = call_evaluate_function(hint.evaluate_value, Format.FORWARDREF)
-            return _evaluate_partly(written, _module_names(hint), {})
-        return Unresolved
+        return object
 
 
 def _unevaluated_names(hint: Any) -> Iterator[str]:
@@ -316,13 +270,11 @@ def _layout(cls: Any) -> list[Any]:
     return [*sorted(fields), *stored_names]
 
 
-def declared_types(
-    annotation: Any, seen: set[type] | None = None, *, by_field: bool = False
-) -> Iterator[tuple[str, Any]]:
+def declared_types(annotation: Any, seen: set[type] | None = None) -> Iterator[tuple[str, Any]]:
     """Yield every type that an annotation mentions, including the types of fields.
 
     Each type comes with a description that is the same in every process. ``Any`` stands for a part
-    whose type is not declared. ``by_field`` is passed to ``field_types``.
+    whose type is not declared.
     """
     seen = set() if seen is None else seen
     origin, args = typing.get_origin(annotation), typing.get_args(annotation)
@@ -332,32 +284,26 @@ def declared_types(
         return
     if origin is typing.Annotated:
         args = args[:1]
-    elif cls is Unresolved:
-        yield UNRESOLVED
     elif cls is object or isinstance(cls, typing.TypeVar) or (cls in CONTAINERS and not args):
         yield str(cls), Any
     elif isinstance(cls, type):
         yield cls.__qualname__, cls
         if cls not in seen:
             seen.add(cls)
-            for name, field_type in field_types(cls, by_field=by_field).items():
+            for name, field_type in field_types(cls).items():
                 yield name, cls
-                yield from declared_types(field_type, seen, by_field=by_field)
+                yield from declared_types(field_type, seen)
     elif hasattr(cls, "__supertype__"):  # It is a NewType.
         args = (cls.__supertype__,)
     elif (value := aliased_type(cls)) is not cls and cls not in seen:
         seen.add(cls)
         args = (value, *args)
     for arg in args:
-        yield from declared_types(arg, seen, by_field=by_field)
+        yield from declared_types(arg, seen)
 
 
-def field_types(cls: Any, *, by_field: bool = False) -> dict[str, Any]:
-    """Return the declared type of each field or mapped attribute of a class.
-
-    If one annotation cannot be resolved, all fields are ``Any``, and stored fingerprints depend on
-    that. With ``by_field``, only the missing names are replaced, by ``Unresolved``.
-    """
+def field_types(cls: Any) -> dict[str, Any]:
+    """Return the declared type of each field or mapped attribute of a class."""
     mapped = {} if orm_rows.mapper_of(cls) is None else orm_rows.attribute_types(cls)
     if hasattr(cls, "model_validate"):
         # Forward references are otherwise resolved only by the first validation.
@@ -370,19 +316,5 @@ def field_types(cls: Any, *, by_field: bool = False) -> dict[str, Any]:
     try:
         return typing.get_type_hints(cls, localns={cls.__name__: cls})
     except Exception:  # An annotation is an arbitrary expression.
-        if by_field:
-            return _partial_field_types(cls)
         keys = [*getattr(cls, "__required_keys__", ()), *getattr(cls, "__optional_keys__", ())]
         return dict.fromkeys(field_names(cls) or sorted(keys), Any)
-
-
-def _partial_field_types(cls: type) -> dict[str, Any]:
-    fields = {}
-    for base in reversed(cls.__mro__):
-        try:
-            written = get_annotations(base, format=Format.FORWARDREF)
-        except Exception:  # An annotation is an arbitrary expression.
-            written = {base.__name__: Unresolved}
-        for name, annotation in written.items():
-            fields[name] = _evaluate_partly(annotation, _module_names(base), {cls.__name__: cls})
-    return fields
