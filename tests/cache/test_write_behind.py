@@ -526,7 +526,7 @@ def save(batch):
         if sys.argv[3] == "reject":
             raise Unsaveable("no")
 
-with Client.from_url(sys.argv[1], namespace=sys.argv[2], defaults="1.0", timeout=30) as client:
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=30) as client:
     sys.exit(client.cache("rows", shards=1, on_down="raise").behind(save, gate=None).drain(30))
 """
 

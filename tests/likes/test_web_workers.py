@@ -44,7 +44,7 @@ class Site:
         return worker
 
     def start_previous(self, *flags):
-        return self.start("previous_release", *flags, env=release_env(PREVIOUS_RELEASE))
+        return self.start(*flags, env=release_env(PREVIOUS_RELEASE))
 
     def request(self, worker, line):
         worker.stdin.write(f"{line}\n".encode())

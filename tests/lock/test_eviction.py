@@ -27,7 +27,7 @@ KINDS = (
 )
 EVALUATOR = """
 import sys, fencepost
-with fencepost.Client.from_url(sys.argv[1], timeout=30, defaults="1.0") as client:
+with fencepost.Client.from_url(sys.argv[1], timeout=30) as client:
     for line in sys.stdin:
         print(bool(eval(line)), flush=True)
 """

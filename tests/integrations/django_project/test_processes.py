@@ -117,7 +117,7 @@ def test_previous_release_shares_the_cache_and_the_queue(start, make_cache, tmp_
     cache = make_cache(OPTIONS={"COMPRESSOR": "zlib"})
     cache.set_many({"small": "new", "large": "x" * 9000, "deleted": 1})
     cache.delete("deleted")
-    code = f"""import conf; conf.FENCEPOST["DEFAULTS"] = "1.0"; {ENQUEUE}
+    code = f"""{ENQUEUE}
 assert web.cache.get_many(["small", "large", "deleted"]) == dict(small="new", large="x" * 9000)
 assert not web.cache.lock("k").acquire(blocking=False)
 assert web.cache.add("deleted", "old")"""

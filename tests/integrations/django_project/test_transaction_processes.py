@@ -119,6 +119,5 @@ def test_each_greenlet_has_its_own_transaction_without_the_integration(
 
 def test_last_release_shares_the_entries_of_an_open_transaction(server_url, namespace, tmp_path):
     path = release_env(PREVIOUS_RELEASE)["PYTHONPATH"]
-    site = SITE.replace("namespace=", 'defaults="1.0", namespace=')
-    names = f"import os; SITE = {site!r}; OLD = os.environ | {{'PYTHONPATH': {path!r}}}"
+    names = f"import os; SITE = {SITE!r}; OLD = os.environ | {{'PYTHONPATH': {path!r}}}"
     run(names + SITE + BESIDE, server_url, namespace, tmp_path / "site.db")

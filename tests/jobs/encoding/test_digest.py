@@ -300,7 +300,7 @@ def test_previous_release_runs_a_job_whose_deadline_was_extended(client, server_
     shop.queue.retry_now()
     program = f"""
 from fencepost import Client
-with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1.0") as client:
+with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     queue = client.jobs("q")
     queue.job(name="credit")(lambda order: order)
     queue.worker().run(burst=True)
@@ -311,11 +311,28 @@ with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1
     assert job.result() == 42
 
 
+def test_duplicate_removes_the_deadline_of_a_stored_job_without_argument_names(client):
+    shop = Shop(client)
+    job = shop.retrying(42)
+    bodies = shop.queue.binding.context.keys.bodies
+    stored = (  # 1.5.0 stored this for a retry. Only the time has been moved.
+        b"1 20000 5 3 r credit 600000\n\x94\xa6credit\x91*\x80\x84"
+        b"\xabcall_digest\xc4\x10\xabh\xac\xd7]\x82\xf5\xef\xc8X\xa5\xf2\xd6\xbb\xa6j"
+        b"\xa6offset\x0b\xa7expires\xad9799443943074\xa5fixed\xc3"
+    )
+    client.command("HSET", bodies, job.id, stored)
+    shop.during_attempt = lambda: shop.credit.send(42)
+    shop.queue.retry_now()
+    shop.advance(0)
+    assert shop.attempts == [(job.id, 0), (job.id, 1)]
+    assert unpack(client.command("HGET", bodies, job.id)).metadata.expires == ""
+
+
 def test_duplicate_removes_the_deadline_of_a_job_of_the_previous_release(client, server_url):
     program = f"""
 from fencepost import Client
 from fencepost.jobs import Backoff
-with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1.0") as client:
+with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     queue = client.jobs("q")
     task = queue.job(name="credit", key=lambda order: "credit", backoff=Backoff(1000))(lambda order: 1 / 0)
     print(task.expires(9000).send(42).id)

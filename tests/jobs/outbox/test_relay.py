@@ -65,7 +65,7 @@ def test_relay_of_the_previous_release_repeats_no_kept_row(client, shop, server_
     shop.work()
     program = f"""
 import fencepost.jobs.outbox, sqlalchemy
-with fencepost.Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1.0") as client:
+with fencepost.Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     fencepost.jobs.outbox.Relay(client, sqlalchemy.create_engine("{shop.engine.url}")).once()
 """
     preloaded.SQL.run(

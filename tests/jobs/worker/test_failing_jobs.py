@@ -308,7 +308,7 @@ def test_sender_of_the_previous_release_loses_no_job_behind_a_retry(client, serv
     site.advance(5)
     program = f"""
 from fencepost import Client
-with Client.from_url({server_url!r}, namespace={client.namespace!r}, defaults="1.0") as client:
+with Client.from_url({server_url!r}, namespace={client.namespace!r}) as client:
     job = client.jobs("q").job(name="save", key=lambda version: "document", debounce=1)
     job(lambda version: None).send(1)
 """

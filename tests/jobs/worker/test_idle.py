@@ -23,7 +23,7 @@ HOUR = 3600
 OLD_PROGRAM = """
 import os, sys
 from fencepost import Client
-queue = Client.from_url(sys.argv[1], namespace=sys.argv[2], defaults="1.0").jobs("x")
+queue = Client.from_url(sys.argv[1], namespace=sys.argv[2]).jobs("x")
 """
 
 

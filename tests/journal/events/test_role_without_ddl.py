@@ -20,7 +20,7 @@ import json, sys
 import sqlalchemy as sa
 from fencepost.jobs import outbox
 from fencepost.likes.sql import schema as likes
-from fencepost.likes.sql.kinds import schema as reactions
+from fencepost.likes.sql.schema import reactions
 from fencepost.sql import fence, gate, guards, migrations
 
 engine = sa.create_engine(sys.argv[1])

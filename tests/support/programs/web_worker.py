@@ -2,7 +2,7 @@
 
 Usage: web_worker.py SERVER_URL NAMESPACE DATABASE_URL [FLAG ...]
 
-The flags are ``flusher``, ``keep_warm``, ``no_auto_flush`` and ``previous_release``.
+The flags are ``flusher``, ``keep_warm`` and ``no_auto_flush``.
 
 A line is ``like ITEM USER`` or ``status ITEM USER``. With ``fork`` in front, a child process serves it.
 """
@@ -24,8 +24,7 @@ items = metadata.tables["activities"].c
 store = SqlLikes(
     engine, item=items.id, count=items.like_count, likes=metadata.tables["activities_likes"]
 )
-settings = {"defaults": "1.0"} if "previous_release" in flags else {}
-client = Client.from_url(url, namespace=namespace, timeout=30, **settings)
+client = Client.from_url(url, namespace=namespace, timeout=30)
 options = LikeOptions(keep_warm="keep_warm" in flags, auto_flush="no_auto_flush" not in flags)
 likes = client.likes("posts", store=store, options=options)
 

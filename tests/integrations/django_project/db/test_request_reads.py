@@ -258,7 +258,7 @@ from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.integrations.django.cache.protocol import delete_matching
 
-with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60, defaults="1.0") as client:
+with Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
     client.cache("c").clear()
     run_sync(delete_matching(client.port, f"{client.namespace}:django:*"))
 """

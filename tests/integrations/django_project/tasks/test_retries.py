@@ -31,6 +31,13 @@ settings.configure(INSTALLED_APPS={apps!r}, TASKS={backends!r}, FENCEPOST={confi
 django.setup()
 from integrations.django_project.forum import tasks
 """
+UNMARKED_RECORD = (
+    b"1 20000 5 3 - - 86400000\n\x94\xd91integrations.django_project.forum.tasks.send_mail"
+    b"\x91\x87\xa4path\xd91integrations.django_project.forum.tasks.send_mail"
+    b'\xa9arguments\xb1[["receipt"], {}]\xa7backend\xa7default\xa5queue\xa7default\xa8priority\x00'
+    b"\xabenqueued_at\xcbA\xda\xd0L\xe2V\xddb\xa9run_after\xc0\x80\x81\xa8declared\xc3"
+)
+"""What 1.5.0 stored for ``send_mail.enqueue("receipt")``."""
 
 
 class Mailer:
@@ -70,9 +77,8 @@ def marked(request, monkeypatch):
 @pytest.fixture
 def run_previous(configure):
     def run(code):
-        config = {**settings.FENCEPOST, "DEFAULTS": "1.0"}
         site = PREVIOUS_SITE.format(
-            apps=settings.INSTALLED_APPS, backends=settings.TASKS, config=config
+            apps=settings.INSTALLED_APPS, backends=settings.TASKS, config=settings.FENCEPOST
         )
         env = release_env(PREVIOUS_RELEASE)
         env["PYTHONPATH"] += f"{os.pathsep}{ROOT / 'tests'}"
@@ -203,21 +209,21 @@ def test_task_that_stops_at_its_time_limit(mailer, marked, monkeypatch, options)
     assert (job.status().state, mailer.finished) == expected
 
 
-def test_task_that_the_previous_release_sent_keeps_its_retries(mailer, run_previous):
-    id = run_previous("print(tasks.send_mail.enqueue('receipt').id)")
+def test_stored_task_without_the_mark_keeps_its_retries(mailer):
+    id = enqueue().id
+    binding = queue().binding
+    binding.client.command("HSET", binding.context.keys.bodies, id, UNMARKED_RECORD)
     assert assert_dead_after(mailer, 61).id == id
 
 
-def test_worker_of_the_previous_release_runs_a_task_and_keeps_its_mark(configure, run_previous):
-    task_options(expires=86_400)(tasks.fail_until)  # A worker rewrites the record of such a job.
-    try:
-        done, failing = tasks.echo.enqueue(7), tasks.fail_until.enqueue(99)
-    finally:
-        declared.clear()
+def test_task_that_the_previous_release_sent_runs_once(mailer, run_previous):
+    id = run_previous("print(tasks.send_mail.enqueue('receipt').id)")
+    assert assert_dead_after(mailer, 1).id == id
+
+
+def test_worker_of_the_previous_release_runs_a_task_and_retries_none(configure, run_previous):
+    done, failing = tasks.echo.enqueue(7), tasks.fail_until.enqueue(99)
     run_previous("call_command('fencepost_worker', '--burst', verbosity=0)")
     done.refresh()
     assert done.return_value == 7
-    tries = queue().handle(failing.id).status().counts.tries
-    assert (tries > 0, queue().count().dead) == (True, 0)  # That worker has its own default.
-    DueJobs(queue()).advance(hours=1)
-    assert [dead.tries for dead in queue().dead.list()] == [tries + 1]
+    assert [(dead.id, dead.tries) for dead in queue().dead.list()] == [(failing.id, 1)]

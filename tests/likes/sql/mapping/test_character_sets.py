@@ -75,7 +75,7 @@ def engine(request, namespace, no_background_loads):
 
 
 def open_reactions(client, engine, name="posts", **arguments):
-    """Open a cache that accepts any kind, as 1.5.0 does. Its changes must still be saved."""
+    """Open a cache that accepts any kind. Changes that 1.5.0 stored this way must still be saved."""
     store = SqlLikes(engine, **REACTIONS | arguments)
     store.check_tables = lambda: None
     cache = client.reactions(name, store=store, **OPTIONS)
@@ -234,13 +234,29 @@ engine = sa.create_engine(database)
 rows = sa.Table("reactions", sa.MetaData(), autoload_with=engine)
 item = rows.metadata.tables["posts"].c.id
 store = SqlLikes(engine, item=item, count=None, likes=rows, liked_at=None, kind="kind", kinds=None)
-with Client.from_url(server, namespace=namespace, defaults="1.0") as client:
+store.check_tables = lambda: None
+with Client.from_url(server, namespace=namespace) as client:
     cache = client.reactions("posts", store=store, **{options})
     print(ascii(sorted((letter.user, *letter.added) for letter in cache.dead_letters())))
     cache.discard_dead_letters(user={user!a})
     cache.react(1, "banned%C3%A9", {kind!a})
     cache.drain(60)
 """
+
+
+@on_utf8mb3
+def test_stored_spellings_of_dead_letters_are_read(engine, client):
+    cache = open_reactions(client, engine)
+    stored = [("%F0%9F%91%8D", "0~%F0%9F%8E%89"), ("banned%25C3%25A9", "0~é\\u00e9%25C3%25A9")]
+    scope = f"likes:{client.namespace}:posts"
+    insert = (
+        "INSERT INTO fencepost_reaction_poison "
+        "(scope, item, member, reaction, epoch, seq, reason, at_us) "
+        "VALUES (%s, '1', %s, %s, 1, 1, 'rejected', 0)"
+    )
+    with engine.begin() as connection:
+        connection.exec_driver_sql(insert, [(scope, *row) for row in stored])
+    assert letters(cache) == [("banned%C3%A9", "é\\u00e9%C3%A9"), ("👍", "🎉")]
 
 
 @on_utf8mb3
