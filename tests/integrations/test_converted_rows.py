@@ -618,6 +618,11 @@ def test_refusal_quotes_no_key_of_a_column():
         written(Shares, PlainUser(name={SECRET: 1}))
 
 
-def test_sequence_in_an_annotation_does_not_declare_the_rows_of_a_query(session):
-    rows = session.execute(sa.select(PlainUser.__table__)).all()
-    assert written(Sequence[Public], rows) == ([ANN], False)
+def test_rows_that_a_field_declares_as_sequences_stay_rows(session):
+    @dataclass
+    class Report:
+        rows: Sequence[Sequence[Any]]
+
+    rows = session.execute(sa.select(PlainUser.id)).all()
+    result, _ = written(Report, Report(rows))
+    assert [row.id for row in result.rows] == [row.id for row in rows] != []

@@ -1,10 +1,13 @@
 """A function whose return annotation cannot be resolved gives its callers what it returns itself."""
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
+
+from fencepost import Refused
 
 if TYPE_CHECKING:
     from models import Member
@@ -64,3 +67,17 @@ def test_row_that_other_code_writes_reaches_no_caller(cached, session):
     cache, profile, _ = cached({"id": 1})
     cache.write_through(profile.key(), session.get(User, 1), lambda _: session.commit())
     assert profile() == {"id": 1}
+
+
+def test_refusal_of_a_row_names_the_missing_import(client, session):
+    @dataclass
+    class Public:
+        id: int
+        friend: Member | None = None
+
+    @client.cache("c").cached("profile", complete_key=True)
+    def profile() -> Public:
+        return session.get(User, 1)
+
+    with pytest.raises(Refused, match=r"Member is not defined at run time.*TYPE_CHECKING"):
+        profile()
