@@ -4,6 +4,7 @@ import importlib
 import sys
 from decimal import Decimal
 from types import ModuleType
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -149,3 +150,14 @@ def test_lazy_import_waits_for_the_first_call(client, views, kind):
     assert [function(1) for function in (cached, *others)] == [[1]] * 3
     assert "lazy_models" in sys.modules
     assert resolve_hints(price)["return"] == list[int]
+
+
+def test_mock_can_be_cached_and_locked(client):
+    source = Mock(return_value=1)
+    cached = client.cache("c").cached()(client.lock("source")(source))
+    assert [cached(), cached(), client.cache("d").cached()(source)(), source.call_count] == [
+        1,
+        1,
+        1,
+        2,
+    ]

@@ -52,7 +52,7 @@ def _annotation_owner(function: Any, imports: bool) -> Any:
         return function
     if inspect.isfunction(inner):
         return _safe_copy(inner, imports)
-    if isinstance(inner, functools.partial):
+    if issubclass(type(inner), functools.partial):
         owner = _annotation_owner(inner.func, imports)
         return functools.partial(owner, *inner.args, **inner.keywords)
     method = inner if inspect.ismethod(inner) else inner.__call__
