@@ -117,7 +117,11 @@ def closure(result):
         return result
     return price
 
+def quoted(id: "int | Price", unit: "Price | None" = None) -> "list[Price]":
+    return [id]
+
 CALLABLES = {
+    "quoted": quoted,
     "function": price,
     "wrapped": functools.wraps(price)(lambda *args, **kwargs: price(*args, **kwargs)),
     "partial": functools.partial(price, unit=None),
@@ -138,7 +142,9 @@ def views(tmp_path, monkeypatch):
         sys.modules.pop(name, None)
 
 
-@pytest.mark.parametrize("kind", ["function", "wrapped", "partial", "method", "object", "closure"])
+@pytest.mark.parametrize(
+    "kind", ["function", "quoted", "wrapped", "partial", "method", "object", "closure"]
+)
 def test_lazy_import_waits_for_the_first_call(client, views, kind):
     """In a decorator, the import would find ``lazy_views`` incomplete, fail halfway and run again."""
     price = views.CALLABLES[kind]
@@ -155,9 +161,5 @@ def test_lazy_import_waits_for_the_first_call(client, views, kind):
 def test_mock_can_be_cached_and_locked(client):
     source = Mock(return_value=1)
     cached = client.cache("c").cached()(client.lock("source")(source))
-    assert [cached(), cached(), client.cache("d").cached()(source)(), source.call_count] == [
-        1,
-        1,
-        1,
-        2,
-    ]
+    assert [cached(), cached(), source.call_count] == [1, 1, 1]
+    assert [client.cache("d").cached()(source)(), source.call_count] == [1, 2]

@@ -18,7 +18,7 @@ import re
 import types
 import typing
 from annotationlib import Format, get_annotations
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -67,8 +67,11 @@ def _safe_copy(function: types.FunctionType, imports: bool) -> types.FunctionTyp
     An undefined annotation becomes a ``ForwardRef``, which keeps its function alive.
     """
     annotate = function.__annotate__
-    if not imports and inspect.isfunction(annotate) and _names_lazy_import(annotate):
-        scope = _without_lazy_imports(annotate.__globals__)
+    if (
+        not imports
+        and inspect.isfunction(annotate)
+        and (scope := _without_lazy_imports(annotate.__globals__, annotate.__code__.co_names))
+    ):
         annotate = types.FunctionType(annotate.__code__, scope, closure=annotate.__closure__)
     elif not function.__closure__:
         return function
@@ -84,14 +87,12 @@ def _safe_copy(function: types.FunctionType, imports: bool) -> types.FunctionTyp
     return owner
 
 
-def _names_lazy_import(annotate: types.FunctionType) -> bool:
-    values = map(annotate.__globals__.get, annotate.__code__.co_names)
-    return types.LazyImportType in map(type, values)
-
-
-def _without_lazy_imports(scope: dict[str, Any]) -> dict[str, Any]:
+def _without_lazy_imports(scope: dict[str, Any], names: Iterable[str]) -> dict[str, Any] | None:
+    """Return a copy of a scope without the lazy imports among ``names``, or None if it has none."""
+    if not (lazy := {name for name in names if type(scope.get(name)) is types.LazyImportType}):
+        return None
     items = scope.copy().items()  # Another thread may add a global.
-    return {name: value for name, value in items if type(value) is not types.LazyImportType}
+    return {name: value for name, value in items if name not in lazy}
 
 
 def resolve_hints(function: Any, unresolved: Any = Any, *, imports: bool = True) -> dict[str, Any]:
@@ -157,7 +158,8 @@ class _Annotations:
         return names
 
     def resolve(self, unresolved: Any = Any, *, imports: bool = True) -> dict[str, Any]:
-        global_names = self._globals if imports else _without_lazy_imports(self._globals)
+        names = () if imports else _unevaluated_names(list(self._written.values()))
+        global_names = _without_lazy_imports(self._globals, names) or self._globals
         local_names = self._locals()
         hints = {}
         for name, annotation in self._written.items():
