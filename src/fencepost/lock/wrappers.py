@@ -148,7 +148,7 @@ def name_template(name: str, function: Callable[..., Any]) -> Callable[..., str]
         return None
     subject = f"the lock name {name!r} of {function_name(function)} cannot be filled in"
     template = KeyTemplate(function, name, _text)
-    hints = resolve_hints(function, imports=False)
+    hints = resolve_hints(function)
     for field in template.fields:
         if refused := _refused_class(hints.get(field)):
             raise Refused(f"{subject}: {_problem(refused)}")

@@ -1,6 +1,6 @@
 """Every decorator accepts annotations that cannot be evaluated yet, or at all."""
 
-import importlib
+import functools
 import sys
 from decimal import Decimal
 from types import ModuleType
@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 from fencepost import Refused
-from fencepost._core.serialization.hints import lazy_signature, resolve_hints
+from fencepost._core.serialization.call_keys import function_name
+from fencepost._core.serialization.hints import resolve_hints
 from fencepost.local import LocalCache
 
 SOURCE = """
@@ -101,61 +102,38 @@ def test_type_with_an_unresolved_field_is_refused_at_once(client, shop):
         client.cache("c", type=shop.Bid)
 
 
-VIEWS = """
-import functools
-lazy from lazy_models import Price
+DESCRIBED = """
+from typing import Annotated
 
-def price(id: int, unit: Price | None = None) -> list[Price]:
-    return [id]
-
-class Prices:
-    def __call__(self, id: int, unit: Price | None = None) -> list[Price]:
-        return [id]
-
-def closure(result):
-    def price(id: int, unit: Price | None = None) -> list[Price]:
-        return result
-    return price
-
-def quoted(id: "int | Price", unit: "Price | None" = None) -> "list[Price]":
-    return [id]
-
-CALLABLES = {
-    "quoted": quoted,
-    "function": price,
-    "wrapped": functools.wraps(price)(lambda *args, **kwargs: price(*args, **kwargs)),
-    "partial": functools.partial(price, unit=None),
-    "method": Prices().__call__,
-    "object": Prices(),
-    "closure": closure([1]),
-}
+def page(size: Annotated[int, f"At most {MAX}"] = 10) -> list[int]:
+    return [size]
 """
 
 
-@pytest.fixture
-def views(tmp_path, monkeypatch):
-    (tmp_path / "lazy_views.py").write_text(VIEWS)
-    (tmp_path / "lazy_models.py").write_text("from lazy_views import price\nPrice = int\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    yield importlib.import_module("lazy_views")
-    for name in ("lazy_views", "lazy_models"):
-        sys.modules.pop(name, None)
-
-
 @pytest.mark.parametrize(
-    "kind", ["function", "quoted", "wrapped", "partial", "method", "object", "closure"]
+    "source", ["", "lazy from page_limits import MAX"], ids=["missing", "lazy"]
 )
-def test_lazy_import_waits_for_the_first_call(client, views, kind):
-    """In a decorator, the import would find ``lazy_views`` incomplete, fail halfway and run again."""
-    price = views.CALLABLES[kind]
-    assert list(lazy_signature(price).parameters) == ["id", "unit"]
-    cached = client.cache("c").cached("price:{id}")(price)
-    others = [LocalCache(9).cached()(price), client.lock("price:{id}")(price)]
-    client.jobs("q").job(name="price")(price)
-    assert "lazy_models" not in sys.modules
-    assert [function(1) for function in (cached, *others)] == [[1]] * 3
-    assert "lazy_models" in sys.modules
-    assert resolve_hints(price)["return"] == list[int]
+def test_annotation_may_compute_with_a_name_that_is_not_imported_yet(
+    client, source, tmp_path, monkeypatch, request
+):
+    (tmp_path / "page_limits.py").write_text("MAX = 50")
+    monkeypatch.syspath_prepend(tmp_path)
+    request.addfinalizer(lambda: sys.modules.pop("page_limits", None))
+    exec(source + DESCRIBED, names := {"__name__": "views"})
+    queue = client.jobs("q")
+    decorators = client.cache("c").cached(), LocalCache(9).cached(), client.lock("page:{size}")
+    assert [decorate(names["page"])(3) for decorate in decorators] == [[3]] * 3
+    job = queue.job()(names["page"]).send(3)
+    queue.worker().run(burst=True)
+    assert job.result() == [3]
+
+
+def test_proxy_of_a_partial_has_the_name_of_its_function():
+    class Traced:
+        def __getattr__(self, name):
+            return getattr(functools.partial(Decimal, 1), name)
+
+    assert function_name(Traced()) == "decimal.Decimal"
 
 
 def test_mock_can_be_cached_and_locked(client):

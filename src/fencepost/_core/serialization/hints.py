@@ -1,8 +1,7 @@
 """Resolve the annotations of functions and classes, for caches, locks and jobs.
 
 Only this module evaluates annotations, because any of them can raise. A name may be imported under
-``TYPE_CHECKING``, be defined later, or come from a ``lazy import`` that fails. A decorator must not
-run such an import either, because its module may import the one that is still being defined.
+``TYPE_CHECKING``, be defined later, or come from a ``lazy import`` that fails.
 """
 
 from __future__ import annotations
@@ -17,8 +16,8 @@ import operator
 import re
 import types
 import typing
-from annotationlib import Format, get_annotations
-from collections.abc import Callable, Iterable, Iterator
+from annotationlib import Format
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -32,82 +31,51 @@ _VARIABLE: Final = re.compile(r"(?<![\w.])\w+")
 
 
 def lazy_signature(function: Any) -> inspect.Signature:
-    """Return a signature even if an annotation names something that is not defined or imported yet."""
-    return _signature(function, imports=False)
+    """Return a signature even if an annotation names something that is not defined yet."""
+    try:
+        return inspect.signature(_annotation_owner(function), annotation_format=Format.FORWARDREF)
+    except TypeError:  # Python cannot defer some expressions, such as an f-string with such a name.
+        if not inspect.isfunction(inner := inspect.unwrap(function)):
+            raise
+        return inspect.signature(_bare_copy(inner))
 
 
-def _signature(function: Any, *, imports: bool) -> inspect.Signature:
-    owner = _annotation_owner(function, imports)
-    return inspect.signature(owner, annotation_format=Format.FORWARDREF)
+def _annotation_owner(function: Any) -> Any:
+    """Replace a closure that has an undefined annotation with a copy that has captured nothing.
 
-
-def _annotation_owner(function: Any, imports: bool) -> Any:
-    """Return a callable with the same signature, whose annotations are safe to evaluate."""
+    Such an annotation becomes a ``ForwardRef``, which keeps its function alive.
+    """
 
     def has_own_signature(wrapper: Any) -> bool:
         return inspect.ismethod(wrapper) or hasattr(wrapper, "__signature__")
 
     inner = inspect.unwrap(function, stop=has_own_signature)
-    if isinstance(inner, type) or hasattr(inner, "__signature__") or not callable(inner):
+    if has_own_signature(inner) or not (inspect.isfunction(inner) and inner.__closure__):
         return function
-    if inspect.isfunction(inner):
-        return _safe_copy(inner, imports)
-    if issubclass(type(inner), functools.partial):
-        owner = _annotation_owner(inner.func, imports)
-        return functools.partial(owner, *inner.args, **inner.keywords)
-    method = inner if inspect.ismethod(inner) else inner.__call__
-    if inspect.ismethod(method):
-        return types.MethodType(_annotation_owner(method.__func__, imports), method.__self__)
-    return function
-
-
-def _safe_copy(function: types.FunctionType, imports: bool) -> types.FunctionType:
-    """Return a copy that has captured nothing and runs no lazy import, if the function needs one.
-
-    An undefined annotation becomes a ``ForwardRef``, which keeps its function alive.
-    """
-    annotate = function.__annotate__
-    if (
-        not imports
-        and inspect.isfunction(annotate)
-        and (scope := _without_lazy_imports(annotate.__globals__, annotate.__code__.co_names))
-    ):
-        annotate = types.FunctionType(annotate.__code__, scope, closure=annotate.__closure__)
-    elif not function.__closure__:
+    with contextlib.suppress(Exception):  # An annotation is an arbitrary expression.
+        inspect.get_annotations(inner)
         return function
-    else:
-        with contextlib.suppress(Exception):  # An annotation is an arbitrary expression.
-            get_annotations(function)
-            return function
-    cells = tuple(types.CellType() for _ in function.__closure__ or ())
-    owner = types.FunctionType(function.__code__, function.__globals__, closure=cells)
-    owner.__annotate__ = annotate
-    for name in ("__defaults__", "__kwdefaults__", "__type_params__"):
-        setattr(owner, name, getattr(function, name))
+    owner = _bare_copy(inner)
+    owner.__annotate__ = inner.__annotate__
     return owner
 
 
-def _without_lazy_imports(scope: dict[str, Any], names: Iterable[str]) -> dict[str, Any] | None:
-    """Return a copy of a scope without the lazy imports among ``names``, or None if it has none."""
-    if not (lazy := {name for name in names if type(scope.get(name)) is types.LazyImportType}):
-        return None
-    items = scope.copy().items()  # Another thread may add a global.
-    return {name: value for name, value in items if name not in lazy}
+def _bare_copy(function: types.FunctionType) -> types.FunctionType:
+    """Return a function with the same parameters, but no annotations and no captured objects."""
+    cells = tuple(types.CellType() for _ in function.__closure__ or ())
+    bare = types.FunctionType(function.__code__, function.__globals__, closure=cells)
+    for name in ("__defaults__", "__kwdefaults__", "__type_params__"):
+        setattr(bare, name, getattr(function, name))
+    return bare
 
 
-def resolve_hints(function: Any, unresolved: Any = Any, *, imports: bool = True) -> dict[str, Any]:
+def resolve_hints(function: Any, unresolved: Any = Any) -> dict[str, Any]:
     """Return the annotations of a callable by parameter name, and its result's as ``"return"``.
 
-    Each annotation is evaluated alone. Call this on first use, when later classes exist.
-
-    Args:
-        function: Any callable.
-        unresolved: Replaces an annotation that fails, such as a name imported under
-            ``TYPE_CHECKING``.
-        imports: Whether to run lazy imports. A decorator passes False.
+    Each annotation is evaluated alone. One that fails, such as a name imported under
+    ``TYPE_CHECKING``, gives ``unresolved``. Call this on first use, when later classes exist.
     """
-    annotations = _Annotations(function, _signature(function, imports=imports))
-    return annotations.resolve(unresolved, imports=imports)
+    return _Annotations(function, lazy_signature(function)).resolve(unresolved)
 
 
 def is_fully_resolved(function: Any) -> bool:
@@ -157,16 +125,14 @@ class _Annotations:
                 names[name] = cell.cell_contents
         return names
 
-    def resolve(self, unresolved: Any = Any, *, imports: bool = True) -> dict[str, Any]:
-        names = () if imports else _unevaluated_names(list(self._written.values()))
-        global_names = _without_lazy_imports(self._globals, names) or self._globals
+    def resolve(self, unresolved: Any = Any) -> dict[str, Any]:
         local_names = self._locals()
         hints = {}
         for name, annotation in self._written.items():
             holder = types.SimpleNamespace(__annotations__={name: annotation})
             try:
-                found = typing.get_type_hints(holder, global_names, local_names)
-                hints[name] = _replace_self(found[name], self._qualname, global_names)
+                found = typing.get_type_hints(holder, self._globals, local_names)
+                hints[name] = _replace_self(found[name], self._qualname, self._globals)
             except Exception:  # An annotation is an arbitrary expression.
                 hints[name] = unresolved
         return hints
