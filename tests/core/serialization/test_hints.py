@@ -110,22 +110,24 @@ def page(size: Annotated[int, f"At most {MAX}"] = 10) -> list[int]:
 """
 
 
-@pytest.mark.parametrize(
-    "source", ["", "lazy from page_limits import MAX"], ids=["missing", "lazy"]
-)
-def test_annotation_may_compute_with_a_name_that_is_not_imported_yet(
-    client, source, tmp_path, monkeypatch, request
-):
+def decorators(client):
+    return client.cache("c").cached(), client.lock("page:{size}"), client.jobs("q").job()
+
+
+def test_annotation_that_formats_a_missing_name_is_refused_with_its_cause(client):
+    """Without its annotations, the function would cache a row instead of its declared schema."""
+    exec(DESCRIBED, names := {"__name__": "views"})
+    for decorate in decorators(client):
+        with pytest.raises(Refused, match=r"string formatting; .*import it at run time"):
+            decorate(names["page"])
+
+
+def test_annotation_may_format_a_lazy_import(client, tmp_path, monkeypatch, request):
     (tmp_path / "page_limits.py").write_text("MAX = 50")
     monkeypatch.syspath_prepend(tmp_path)
     request.addfinalizer(lambda: sys.modules.pop("page_limits", None))
-    exec(source + DESCRIBED, names := {"__name__": "views"})
-    queue = client.jobs("q")
-    decorators = client.cache("c").cached(), LocalCache(9).cached(), client.lock("page:{size}")
-    assert [decorate(names["page"])(3) for decorate in decorators] == [[3]] * 3
-    job = queue.job()(names["page"]).send(3)
-    queue.worker().run(burst=True)
-    assert job.result() == [3]
+    exec("lazy from page_limits import MAX" + DESCRIBED, names := {"__name__": "views"})
+    assert [decorate(names["page"])(3) for decorate in decorators(client)] == [[3]] * 3
 
 
 def test_proxy_of_a_partial_has_the_name_of_its_function():

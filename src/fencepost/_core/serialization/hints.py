@@ -32,12 +32,7 @@ _VARIABLE: Final = re.compile(r"(?<![\w.])\w+")
 
 def lazy_signature(function: Any) -> inspect.Signature:
     """Return a signature even if an annotation names something that is not defined yet."""
-    try:
-        return inspect.signature(_annotation_owner(function), annotation_format=Format.FORWARDREF)
-    except TypeError:  # Python cannot defer some expressions, such as an f-string with such a name.
-        if not inspect.isfunction(inner := inspect.unwrap(function)):
-            raise
-        return inspect.signature(_bare_copy(inner))
+    return inspect.signature(_annotation_owner(function), annotation_format=Format.FORWARDREF)
 
 
 def _annotation_owner(function: Any) -> Any:
@@ -55,18 +50,11 @@ def _annotation_owner(function: Any) -> Any:
     with contextlib.suppress(Exception):  # An annotation is an arbitrary expression.
         inspect.get_annotations(inner)
         return function
-    owner = _bare_copy(inner)
-    owner.__annotate__ = inner.__annotate__
+    cells = tuple(types.CellType() for _ in inner.__closure__)
+    owner = types.FunctionType(inner.__code__, inner.__globals__, closure=cells)
+    for name in ("__annotate__", "__defaults__", "__kwdefaults__", "__type_params__"):
+        setattr(owner, name, getattr(inner, name))
     return owner
-
-
-def _bare_copy(function: types.FunctionType) -> types.FunctionType:
-    """Return a function with the same parameters, but no annotations and no captured objects."""
-    cells = tuple(types.CellType() for _ in function.__closure__ or ())
-    bare = types.FunctionType(function.__code__, function.__globals__, closure=cells)
-    for name in ("__defaults__", "__kwdefaults__", "__type_params__"):
-        setattr(bare, name, getattr(function, name))
-    return bare
 
 
 def resolve_hints(function: Any, unresolved: Any = Any) -> dict[str, Any]:
