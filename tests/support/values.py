@@ -2,9 +2,9 @@
 
 import datetime as dt
 import enum
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
@@ -136,4 +136,9 @@ def describe(value):
         return type(value), sorted(map(repr, value))
     if isinstance(value, dict | list | tuple):
         return type(value), list(map(describe, value.items() if isinstance(value, dict) else value))
+    # The repr of these would depend on the order of a set inside them.
+    if isinstance(value, deque):
+        return type(value), value.maxlen, list(map(describe, value))
+    if isinstance(value, Point):
+        return type(value), [describe(getattr(value, each.name)) for each in fields(value)]
     return type(value), repr(value)

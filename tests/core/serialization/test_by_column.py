@@ -61,6 +61,13 @@ def assert_kept(value):
     assert describe(first) == describe(Codec().decode(letter, data)) == describe(value)
 
 
+@pytest.mark.parametrize("wrap", [Point, lambda value: deque([value])], ids=["dataclass", "deque"])
+def test_comparison_ignores_the_order_of_a_set_but_not_its_types(wrap):
+    first, second = wrap(frozenset([0, 8])), wrap(frozenset([8, 0]))
+    assert repr(first) != repr(second)
+    assert describe(first) == describe(second) != describe(wrap(frozenset([0.0, 8])))
+
+
 @given(values)
 def test_any_value_comes_back_equal_and_of_the_same_type(value):
     assert_kept(value)
@@ -350,7 +357,7 @@ def test_corrupt_columns_are_a_value_or_undecodable(value, data):
     assert describe(Codec().decode(letter, packed)) == describe([value, NOON])
 
 
-def test_write_behind_keeps_types_in_the_format_of_release_1(client):
+def test_write_behind_keeps_types_in_the_exact_format(client):
     saved = []
     cache = client.cache("carts", shards=1)
     writer = cache.behind(lambda batch: saved.extend(each.value for each in batch), gate=None)
