@@ -8,8 +8,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Unavailable
-from fencepost._core import sql_limits
-from fencepost.sql.connections import engines
+from fencepost._core import sql_limits, undocumented
+from fencepost.sql.connections import connecting, engines
 from fencepost.sql.transactions import transact, transact_async
 from support.servers.databases import async_url
 
@@ -57,6 +57,44 @@ async def test_tasks_share_a_bounded_reserve(database_url):
     assert len(opened) == 1
     await engine.dispose()
     assert opened == []
+
+
+def overtake(monkeypatch, module, name, call):
+    """Make ``call`` overtake the first caller of a function, as another thread could."""
+    original, results = getattr(module, name), []
+
+    def overtaken(*args, **kwargs):
+        monkeypatch.setattr(module, name, original)
+        results.append(call())
+        return original(*args, **kwargs)
+
+    monkeypatch.setattr(module, name, overtaken)
+    return results
+
+
+def test_statement_that_overtakes_an_engines_first_one_has_the_reserve(impatient, monkeypatch):
+    def select():
+        return transact(impatient, select_one, write=False)
+
+    opened = open_connections(impatient)
+    results = overtake(monkeypatch, undocumented, "similar_pool", select)
+    with impatient.connect():
+        assert [select(), *results] == [1, 1]
+        assert len(opened) == 2  # Both have used the same reserve.
+    assert len(opened) == 1
+
+
+def test_statement_that_overtakes_an_engines_first_one_is_watched(monkeypatch):
+    engine = sa.create_engine("postgresql+psycopg://")
+
+    def prepare():
+        engines.prepare(engine)
+        return [vars(engine.dialect).get(name) for name in ("do_execute", "connect")]
+
+    results = overtake(monkeypatch, connecting, "_wrap", prepare)
+    wrappers = prepare()
+    assert None not in wrappers
+    assert results == [wrappers]  # No method is wrapped twice.
 
 
 def test_control_without_a_reserve_the_statement_fails(impatient, monkeypatch):

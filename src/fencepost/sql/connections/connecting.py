@@ -39,6 +39,7 @@ GRACE = 2.0
 _POLL: Final = 0.1
 
 _ON_CONNECTION: Final = ("do_ping", "do_commit", "do_rollback", "set_isolation_level")
+_WRAPPERS: Final = "_fencepost_wrappers"
 _INSTALLED: Final = "_fencepost_watched"
 
 
@@ -190,13 +191,13 @@ def install(dialect: Dialect) -> None:
     attributes = vars(dialect)
     if _INSTALLED in attributes or dialect.name not in ("postgresql", *MYSQL):
         return
-    claim = object()
-    if attributes.setdefault(_INSTALLED, claim) is not claim:  # Another thread was first.
-        return
     closing = ["do_terminate"] if dialect.is_async else []  # Only async drivers wait in it.
-    for name in (*events.ON_CURSOR, *_ON_CONNECTION, *closing):
-        attributes[name] = _wrap(dialect, name)
-    attributes["connect"] = partial(_connect, dialect, dialect.connect)
+    names = (*events.ON_CURSOR, *_ON_CONNECTION, *closing)
+    wrappers = {name: _wrap(dialect, name) for name in names}
+    wrappers["connect"] = partial(_connect, dialect, dialect.connect)
+    # Concurrent callers all install the first one's wrappers. None may go on without its time limits.
+    attributes.update(attributes.setdefault(_WRAPPERS, wrappers))
+    attributes[_INSTALLED] = True
 
 
 @cache
