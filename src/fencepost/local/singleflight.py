@@ -31,6 +31,7 @@ from fencepost._core.django.late_connections import (
     outlived_request,
     watch_request,
 )
+from fencepost._core.runners import loading
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
 from fencepost.observe import log
@@ -140,7 +141,7 @@ class Flights:
         while True:
             found = self._store.get_or_join(key, None)
             if found is None:
-                return loader()
+                return _call_sync(loader)
             if isinstance(found, Entry):
                 return found.value
             flight, is_new = found
@@ -207,7 +208,7 @@ class Flights:
 
     def _run(self, flight: Flight, loader: Callable[[], Any], lifetime: float | None) -> Any:
         try:
-            self._succeed(flight, loader(), lifetime)
+            self._succeed(flight, _call_sync(loader), lifetime)
             return flight.result
         except Exception as error:
             self._fail(flight, error)
@@ -241,9 +242,15 @@ class Flights:
         flight.error, flight.traceback = error, error.__traceback__
 
 
+def _call_sync(loader: Callable[[], Any]) -> Any:
+    with loading():
+        return loader()
+
+
 async def _call(loader: Callable[[], Any]) -> Any:
-    result = loader()
-    return await result if inspect.isawaitable(result) else result
+    with loading():
+        result = loader()
+        return await result if inspect.isawaitable(result) else result
 
 
 def _reject_recursion(flight: Flight) -> None:

@@ -22,6 +22,7 @@ from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import AsyncLease, Lease, LeaseState
 from fencepost.lock.manager import AsyncManager, Manager, OpenBlocks, SyncManager
+from fencepost.lock.transactions import report_skip
 
 
 def ordered(names: Iterable[Key]) -> list[str]:
@@ -193,7 +194,8 @@ class AsyncLocks(_Locks[AsyncLeases], AsyncManager[AsyncLeases]):
         """Acquire every lock without waiting, or return None if any is not free."""
         try:
             return await self.acquire(wait=0)
-        except LockTimeout:
+        except LockTimeout as error:
+            report_skip(error)
             return None
 
 
@@ -221,5 +223,6 @@ class Locks(_Locks[Leases], SyncManager[Leases]):
         """Acquire every lock without waiting, or return None if any is not free."""
         try:
             return self.acquire(wait=0)
-        except LockTimeout:
+        except LockTimeout as error:
+            report_skip(error)
             return None

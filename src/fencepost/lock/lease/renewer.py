@@ -259,7 +259,7 @@ class LeaseRenewer(Service):
         self._drop_ended()
         due = self._due_leases()
         self._send(due, self._due_cleanups())
-        suspicious = any(lease._garbage_after <= clock() for lease in due)
+        suspicious = any(lease._may_be_garbage(clock()) for lease in due)
         del due  # The collector must not find this reference.
         if suspicious:
             collect_if_due()

@@ -1,0 +1,104 @@
+"""Identify the task that runs the calling code, or else the thread.
+
+FastAPI runs each sync dependency, route and background task of a request in some thread of AnyIO's
+pool, with its own copy of the context. AnyIO has no hook for that, so ``to_thread.run_sync`` is wrapped.
+These calls then count as the request's task, which awaits each of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import sys
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Any, Final
+
+from fencepost._core import undocumented
+
+_MAX_RECENT: Final = 16
+
+
+class Runner:
+    """A task, or a thread in one context. A pool's thread is thus a new runner for each job.
+
+    Attributes:
+        recent: The last SQLAlchemy transactions that it has used.
+    """
+
+    __slots__ = ("recent",)
+
+    def __init__(self) -> None:
+        self.recent: deque[weakref.ref[Any]] = deque(maxlen=_MAX_RECENT)
+
+
+_of_task: Final = weakref.WeakKeyDictionary[asyncio.Task[Any], Runner]()
+_of_thread: Final[ContextVar[tuple[int, Runner]]] = ContextVar("fencepost_runner")
+watching: Final[ContextVar[tuple[Any, ...]]] = ContextVar("fencepost_watches", default=())
+"""The blocks that watch for writes. A sync dependency may begin one that surrounds the route."""
+in_loader: Final = ContextVar("fencepost_in_loader", default=False)
+"""Whether a loader is running that has no ``sql_limits.Watched`` block, such as a local cache's."""
+
+
+def runner() -> Runner:
+    """Return the caller's runner."""
+    if task := asyncio._get_running_loop() and asyncio.current_task():  # noqa: SLF001
+        return _runner_of(task)
+    thread, known = threading.get_ident(), _of_thread.get(None)
+    if known is None or known[0] != thread:
+        # The call in which a first request creates the client began without the wrapper.
+        task = undocumented.task_of_anyio_thread()
+        _of_thread.set(known := (thread, _runner_of(task) if task else Runner()))
+    return known[1]
+
+
+def _runner_of(task: asyncio.Task[Any]) -> Runner:
+    return _of_task.get(task) or _of_task.setdefault(task, Runner())
+
+
+@contextlib.contextmanager
+def loading() -> Iterator[None]:
+    """Set ``in_loader`` for a block."""
+    was_set = in_loader.get()
+    in_loader.set(True)
+    try:
+        yield
+    finally:
+        if in_loader.get():  # The garbage collector closes a coroutine in any context.
+            in_loader.set(was_set)
+
+
+def follow_anyio() -> None:
+    """Wrap AnyIO's ``run_sync``, if the process has imported AnyIO."""
+    if sys.modules.get("anyio"):
+        _wrap_run_sync()
+
+
+@functools.cache
+def _wrap_run_sync() -> None:
+    from anyio import to_thread
+
+    run_sync = to_thread.run_sync
+
+    @functools.wraps(run_sync)
+    async def for_caller(func: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        if not asyncio._get_running_loop():  # noqa: SLF001 - Trio's tasks all share one thread.
+            return await run_sync(func, *args, **options)
+        caller, watches = runner(), watching.get()
+
+        def work() -> Any:
+            nonlocal watches
+            _of_thread.set((threading.get_ident(), caller))
+            result = func(*args)
+            watches = watching.get()
+            return result
+
+        result = await run_sync(work, **options)
+        watching.set(watches)
+        return result
+
+    to_thread.run_sync = for_caller
