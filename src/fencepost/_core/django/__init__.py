@@ -3,7 +3,7 @@
 Nothing here imports Django. ``connections`` closes the database connections of code without a request,
 and ``late_connections`` those of a loader that outlasts its request. ``request_state`` carries the
 active language into another thread. ``own_thread`` keeps a flusher's task out of its caller's
-transactions. ``undocumented`` holds the private attributes that they use.
+transactions. ``tenants`` finds the tenant of a call. ``undocumented`` holds the private attributes that they use.
 """
 
 from __future__ import annotations
