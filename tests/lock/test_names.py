@@ -188,7 +188,8 @@ def test_annotation_that_admits_an_accepted_value_is_allowed(client: Client, hin
     [
         "{value.id}",
         "{typo}",
-        "{value}-{value}",
+        "{value}{value}",
+        "{value}0{value}",
         "{value!r}",
         "{value:03}",
         "{value}}",
@@ -205,3 +206,39 @@ def test_argument_of_an_inner_decorator_is_refused(client: Client) -> None:
     supplied = functools.wraps(annotated(int))(lambda: pytest.fail("it ran"))
     with pytest.raises(Refused, match="put the lock below it"):
         client.lock("{value}")(supplied)()
+
+
+@pytest.mark.parametrize(
+    "template", ["report-{year}-{month}", "{year}_x_{month}", "{year}1.{month}"]
+)
+def test_integers_need_no_separator(client: Client, template: str) -> None:
+    def holds(year: int, month: Annotated[int, "month"]) -> bool:
+        return bool(client.lock(template.format(year=year, month=month)).locked_by())
+
+    locked = client.lock(template)(holds)
+    assert all([locked(2026, 1), locked(-1, -11), locked("2026", "1")])
+    with pytest.raises(Refused, match=r"needs an integer for \{year\}"):
+        locked("2026-1", 1)
+
+
+@pytest.mark.parametrize("hint", [str, bool, uuid.UUID, int | None])
+def test_other_types_need_a_separator(client: Client, hint: Any) -> None:
+    with pytest.raises(Refused, match="needs an integer"):
+        client.lock("{value}-{value}")(annotated(hint))
+    client.lock("{value}:{value}")(annotated(str))("a")
+
+
+def test_cached_function_takes_integers_without_a_separator(client: Client) -> None:
+    cache, calls = client.cache("pages"), []
+
+    @cache.cached("user_{id}_page_{page}")
+    def page_of(id: int, page: int) -> str:
+        calls.append(id)
+        return f"{id} {page}"
+
+    assert [page_of(1, 12), page_of(11, 2), page_of(1, 12)] == ["1 12", "11 2", "1 12"]
+    assert (page_of.key(1, 12), calls) == ("user_1_page_12", [1, 11])
+    cache.set("user_ann_page_count", 3)
+    page_of.clear()
+    assert cache.peek("user_1_page_12") is None
+    assert cache.peek("user_ann_page_count").value == 3
