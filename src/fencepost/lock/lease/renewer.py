@@ -5,7 +5,7 @@ cancelled task cannot await its own cleanup. The thread has a dedicated connecti
 queues behind callers. It is not shared between clients, so one unresponsive server cannot delay
 renewals on another. Failed renewals are retried until the lease expires.
 
-A lease is renewed while the thread or task that acquired it lives, because code such as
+A lease is renewed while the thread, task or job that acquired it runs, because code such as
 ``if lock.try_acquire():`` works under a lease that it does not keep. After that, the renewer refers to
 the lease weakly. A lease that was garbage collected is left to expire. ``collect_if_due`` ensures
 that a collection comes.
@@ -297,7 +297,7 @@ class LeaseRenewer(Service):
                 # It may have been released or handed over since the copy.
                 if self._held.get(attempt) is entry:
                     self._held.pop(attempt, None)
-                    reason = "its thread or task ended without release(), so it will expire"
+                    reason = "its thread, task or job ended without release(), so it will expire"
                     self.emit(LeaseEnded(entry.name, entry.owner, entry.fence, reason))
             elif lease._until <= now:
                 self.drop(lease)

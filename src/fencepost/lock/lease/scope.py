@@ -1,4 +1,4 @@
-"""Detect that the ``with`` statement, thread or task that holds a lease has ended.
+"""Detect that the ``with`` statement, thread, task or job that holds a lease has ended.
 
 A statement can end without running ``__exit__``. Task queues enforce time limits by raising from a
 signal handler. That exception can arrive at the end of ``__enter__`` or at the start of ``__exit__``,
@@ -12,15 +12,18 @@ the statement ends. A weak reference to that result therefore shows whether the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from functools import partial
 from opcode import opmap
 from typing import Any, Final, cast
 
 from fencepost._core import forks
+from fencepost._core.aio import running_loop
 
 Scope = Callable[[], object]
 """Returns a true value for as long as the code that holds a lease is running."""
@@ -41,6 +44,8 @@ class _ThreadState(threading.local):
 
 
 _thread = _ThreadState()
+_job: Final[ContextVar[Scope | None]] = ContextVar("fencepost_job_scope", default=None)
+_context_marker: Final[ContextVar[_ThreadMarker]] = ContextVar("fencepost_context_marker")
 
 
 def _follow_patch() -> None:
@@ -85,11 +90,27 @@ def statement_scope(manager: object) -> Scope:
     return _unlimited
 
 
+def begin_job() -> None:
+    """Declare the current task a job, whose leases must not last as long as the worker's threads."""
+    _job.set(_scope_of(asyncio.current_task()))
+
+
+@contextlib.contextmanager
+def as_own_thread() -> Iterator[None]:
+    """Let a sync handler count as a thread that ends with the block."""
+    outer = _thread.marker
+    _thread.marker = None
+    try:
+        yield
+    finally:
+        _thread.marker = outer
+
+
 def thread_scope() -> Scope:
-    """Return a scope that ends with the current thread."""
+    """Return a scope that ends with the current thread, or with the job that has borrowed it."""
     if _thread.marker is None:
         _thread.marker = _ThreadMarker()
-    return weakref.ref(_thread.marker)
+    return _within_job(weakref.ref(_thread.marker))
 
 
 def task_scope() -> Scope:
@@ -100,7 +121,23 @@ def task_scope() -> Scope:
     frame = task and getattr(task.get_coro(), "cr_frame", None)
     if task is None or (frame and frame.f_globals.get("__package__") == "fencepost.lock"):
         loop = asyncio.get_running_loop()
-        return lambda: not loop.is_closed()
+        return _within_job(lambda: not loop.is_closed())
+    return _scope_of(task)
+
+
+def _within_job(shared: Scope) -> Scope:
+    """End the scope of a thread or a loop once the caller's job and the caller have both ended."""
+    if (job := _job.get()) is None or not job():
+        return shared
+    if task := running_loop() and asyncio.current_task():
+        caller = _scope_of(task)
+    else:  # A pool's thread drops its copy of the context when the call returns.
+        _context_marker.set(marker := _context_marker.get(None) or _ThreadMarker())
+        caller = weakref.ref(marker)
+    return lambda: shared() and (job() or caller())
+
+
+def _scope_of(task: Any) -> Scope:
     return partial(_is_running, weakref.ref(task))
 
 
