@@ -2,7 +2,8 @@
 
 ``app`` assembles ``pages`` and ``job_pages``, which read, and ``actions``, which write.
 ``reviewed_jobs`` connects a bulk action with its confirmation. ``access`` decides who may use them.
-``monitor`` runs the queries of ``fencepost.operations``.
+``monitor`` runs the queries of ``fencepost.operations``. ``blocking`` serves the same pages
+without an event loop, for Django's admin.
 """
 
 try:

@@ -44,7 +44,7 @@ async def perform(request: Request) -> Response:
         raise HTTPException(403, "This dashboard is read-only. Nothing was changed.")
     monitor, action = request.app.state.monitor, request.path_params["action"]
     requested_page(request)  # The page of the result must not fail.
-    peer = request.client.host if request.client else None
+    peer = getattr(request.app.state, "user", request.client.host if request.client else None)
     # An action that fails may still have been applied, so it is logged first.
     log.info("%s %r requested by %r", printable(action), dict(request.query_params), peer)
     if action in ("pause", "resume", "retry-now"):

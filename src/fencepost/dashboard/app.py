@@ -21,10 +21,21 @@ from fencepost.dashboard.monitor import Monitor
 from fencepost.errors import FencepostError, Refused
 
 _PACKAGE: Final = Path(__file__).parent
-_ASSETS: Final = {
+ASSETS: Final = {
     **{path.name: path for path in (_PACKAGE / "static").iterdir()},
     "htmx.js": next((_PACKAGE.parent / "_core" / "vendored").glob("htmx-*.min.js")),
 }
+ROUTES: Final = (
+    Route("/", pages.overview),
+    Route("/queue", job_pages.queue),
+    Route("/queue/review", job_pages.review),
+    Route("/job", job_pages.job),
+    Route("/queue/summary", pages.queue_summary),
+    Route("/journal", pages.journal),
+    Route("/journal/summary", pages.journal_summary),
+    Route("/cache", pages.cache),
+    Route("/actions/{action}", perform, methods=["POST"]),
+)
 
 
 def create_app(
@@ -66,18 +77,7 @@ def create_app(
         raise Refused("actions and local_only must be True or False")
     policy = AccessPolicy(token, authorize, local_only, allowed_hosts)
     app = Starlette(
-        routes=[
-            Route("/", pages.overview),
-            Route("/queue", job_pages.queue),
-            Route("/queue/review", job_pages.review),
-            Route("/job", job_pages.job),
-            Route("/queue/summary", pages.queue_summary),
-            Route("/journal", pages.journal),
-            Route("/journal/summary", pages.journal_summary),
-            Route("/cache", pages.cache),
-            Route("/actions/{action}", perform, methods=["POST"]),
-            Route("/static/{name}", _asset),
-        ],
+        routes=[*ROUTES, Route("/static/{name}", _asset)],
         middleware=[Middleware(AccessMiddleware, policy=policy)],
         exception_handlers={HTTPException: pages.problem, FencepostError: pages.problem},
     )
@@ -87,6 +87,6 @@ def create_app(
 
 
 async def _asset(request: Request) -> Response:
-    if (path := _ASSETS.get(request.path_params["name"])) is None:
+    if (path := ASSETS.get(request.path_params["name"])) is None:
         raise HTTPException(404)
     return FileResponse(path)

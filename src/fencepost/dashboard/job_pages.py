@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -209,7 +208,7 @@ async def review(request: Request) -> Response:
     search = dataclasses.replace(search, to_cancel=action == "cancel")
     found, progress = await monitor.run(search.find, reviewed_jobs.MAX_JOBS)
     # Thousands of rows would block the event loop of an application that mounts the dashboard.
-    return await run_in_threadpool(
+    return await monitor.block(
         render,
         request,
         "review.html",

@@ -7,7 +7,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -59,7 +59,8 @@ class History:
 
     def chart(self, *id: str) -> Chart | None:
         """Return the chart with this id, or None until it has two samples."""
-        samples = [(at, values[id]) for at, values in self._samples if id in values]
+        # Another request's thread may add a sample meanwhile.
+        samples = [(at, values[id]) for at, values in self._samples.copy() if id in values]
         if len(samples) < 2:
             return None
         start, peak = samples[0][0], max(value for _, value in samples)
@@ -82,7 +83,7 @@ class Monitor:
         self.client = client
         self.history = History()
         self._discovery = Discovery(client)
-        self._lock = asyncio.Lock()
+        self._lock: AbstractAsyncContextManager[None] = asyncio.Lock()
         self._snapshot = Snapshot()
         self._expires = -math.inf
 
@@ -92,7 +93,11 @@ class Monitor:
         """Call a query. With a sync client it runs in a thread, because its I/O blocks."""
         if isinstance(self.client, AsyncClient):
             return await query(*args)
-        return await run_in_threadpool(lambda: run_sync(query(*args)))
+        return await self.block(lambda: run_sync(query(*args)))
+
+    async def block[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function that would block the event loop."""
+        return await run_in_threadpool(function, *args, **kwargs)
 
     async def expire(self) -> None:
         """Make the next snapshot show the effect of an action."""

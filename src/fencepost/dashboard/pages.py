@@ -227,6 +227,8 @@ def render(request: Request, template: str, status: int = 200, **values: object)
         location=state.monitor.client.location,
         chart=state.monitor.history.chart,
         actions=state.actions,
+        admin_url=getattr(state, "admin_url", ""),
+        csrf_input=Markup(getattr(state, "csrf_input", "")),  # noqa: S704 (the site escapes it)
         now=time.time(),
         notice=_NOTICES.get(request.query_params.get("done", "")),
         **values,

@@ -19,6 +19,12 @@ document.addEventListener("htmx:afterRequest", (event) => {
 });
 
 document.addEventListener("htmx:beforeSwap", (event) => {
+  const { xhr, pathInfo } = event.detail;
+  if (new URL(xhr.responseURL).pathname !== new URL(pathInfo.requestPath, location).pathname) {
+    // The session has ended, and the reply is a sign-in page.
+    event.detail.shouldSwap = false;
+    location.reload();
+  }
   // Replacing the elements would cancel a click or clear selected text.
   const selection = getSelection();
   if (live.matches(":active") || (!selection.isCollapsed && live.contains(selection.anchorNode))) {
