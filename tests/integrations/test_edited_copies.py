@@ -1,5 +1,7 @@
 """Only a commit that could have saved the original row raises for the edit of a cached copy."""
 
+from __future__ import annotations
+
 import contextvars
 
 import pytest
@@ -23,6 +25,22 @@ class User(Base):
     __tablename__ = "user"
     id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
     name: orm.Mapped[str]
+    comments: orm.Mapped[list[Comment]] = orm.relationship(back_populates="author")
+    pinned: orm.Mapped[Pin | None] = orm.relationship(back_populates="user")
+
+
+class Comment(Base):
+    __tablename__ = "comment"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    author_id = orm.mapped_column(sa.ForeignKey("user.id"))
+    author: orm.Mapped[User] = orm.relationship(back_populates="comments")
+
+
+class Pin(Base):
+    __tablename__ = "pin"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    user_id = orm.mapped_column(sa.ForeignKey("user.id"))
+    user: orm.Mapped[User] = orm.relationship(back_populates="pinned")
 
 
 @pytest.fixture
@@ -119,6 +137,32 @@ def test_scoped_session_answers_only_for_the_edits_of_its_request(sessions, copy
     with raises():
         scoped.commit()
     assert kept.name == "ANN"
+
+
+@pytest.mark.parametrize("form", ["called", "block", "proxy"])
+def test_scoped_session_raises_however_it_is_committed(sessions, copy, form):
+    scoped = orm.scoped_session(sessions)
+    copy().name = "Anna"
+    with raises():
+        if form == "block":
+            with scoped.begin():
+                pass
+        else:
+            (scoped() if form == "called" else scoped).commit()
+    scoped.remove()
+
+
+def test_backref_is_no_edit_of_a_loaded_relationship(sessions):
+    with sessions() as session:
+        row = session.get(User, 1)
+        assert (row.comments, row.pinned) == ([], None)
+        user = Codec(User).decode(*Codec(User).encode(row))
+        Comment(author=user).author = None
+        Pin(user=user)
+        session.commit()
+        user.comments.append(Comment())  # Control: this one is an edit.
+        with pytest.raises(Refused, match=r"User\.comments"):
+            session.commit()
 
 
 @pytest.mark.parametrize("was_used", [False, True])

@@ -89,15 +89,16 @@ def with_attributes(row: Any) -> Any:
 
 
 def split_result_row(row: Any) -> tuple[Any, ...]:
-    """Return the column names of a result row, followed by its values."""
-    return undocumented.column_names(row), *row
+    """Return the names of a result row's labelled columns, followed by all of its values."""
+    return tuple(name for name in undocumented.column_names(row) if name is not None), *row
 
 
 def split_result_rows(rows: list[Any]) -> tuple[str, list[Any], list[Any]]:
     """Return the tag of result rows of one class, the column names of each, and the values of each."""
+    names = [*map(undocumented.column_names, rows)]
     if tag := result_row_tag(type(rows[0])):
-        return tag, [*map(undocumented.column_names, rows)], [*map(tuple, rows)]
-    return "RowMapping", [*map(tuple, rows)], [tuple(row.values()) for row in rows]
+        return tag, names, [*map(tuple, rows)]
+    return "RowMapping", names, [tuple(row.values()) for row in rows]
 
 
 def build_result_row(tag: str, names: tuple[str, ...], *values: Any) -> Any:
