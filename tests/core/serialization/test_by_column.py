@@ -142,7 +142,7 @@ INEXACT = {
     "its time zone is a Foreign": NOON.replace(tzinfo=Foreign()),
     r"in Hook\.key": Hook(key="secret"),
     r"in Hook\.__pydantic_private__": locked(),
-    "factory of a defaultdict": defaultdict(lambda: 0, a=1),
+    "factory of a defaultdict": defaultdict(lambda: NOON, a=1),
     "ChainMap cannot be rebuilt": ChainMap({"a": 1}),
     "nested too deeply": thread(100),
     "contains itself": endless(),

@@ -5,8 +5,9 @@ converted with a few calls that loop in C, so Python runs once per place and not
 *node* is a stored column: a msgpack array that starts with a tag. A column that msgpack does not
 change is the node ``["", column]``, however deeply it is nested.
 
-Decoding imports nothing. It builds the standard types in this module, and the classes that
-``Classes`` finds. Its nesting is limited, and it builds at most ``_CELLS_PER_BYTE`` cells per byte.
+Decoding builds the standard types in this module, and what ``Classes`` and ``by_name`` find. It imports
+only the library of a time zone. Its nesting is limited, and it builds at most ``_CELLS_PER_BYTE`` cells
+per byte.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fencepost._core.serialization import instances, orm_rows
+from fencepost._core.serialization import by_name, instances, orm_rows
 from fencepost._core.serialization.classes import Classes
 from fencepost._core.serialization.columns import Inexact, UnstorableAttribute
 from fencepost._core.serialization.dates import Standard, replaced_class
@@ -49,22 +50,11 @@ _CELLS_PER_BYTE: Final = 16
 _FEW_FIELDS: Final = 32
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _FIELDS_SET: Final = "__pydantic_fields_set__"
-_EMPTY: Final = (list, tuple, set, dict, int, float, str, decimal.Decimal, dt.timedelta)
-_FACTORIES: Final = {
-    cls.__name__: cls
-    for cls in (*_EMPTY, collections.Counter, collections.OrderedDict, collections.deque)
-}
 _SEQUENCES: Final = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
 _DECIMAL_BYTES: Final = decimal.Decimal(0).__sizeof__()
 _run: Final = collections.deque[Any](maxlen=0).extend
 _tzinfo: Final = attrgetter("tzinfo")
 _fold: Final = attrgetter("fold")
-
-
-def _factory_name(mapping: Any) -> str | None:
-    if (factory := mapping.default_factory) not in (None, *_FACTORIES.values()):
-        raise Inexact("the factory of a defaultdict cannot be stored; use a dict")
-    return None if factory is None else str(factory.__name__)
 
 
 def _zone_key(zone: zoneinfo.ZoneInfo) -> str:
@@ -104,9 +94,12 @@ _PARTS: Final[dict[Any, tuple[Any, ...]]] = {
     collections.Counter: (collections.Counter, dict),
     collections.deque: (collections.deque, list, attrgetter("maxlen")),
     collections.defaultdict: (
-        lambda name, items: collections.defaultdict(name and _FACTORIES[name], items),
-        *(_factory_name, dict),
+        lambda factory, items: collections.defaultdict(by_name.build_factory(factory), items),
+        *(by_name.describe_factory, dict),
     ),
+    frozendict: (frozendict, dict),
+    sentinel: (by_name.build_sentinel, by_name.describe_sentinel),
+    dt.tzinfo: (by_name.build_zone, by_name.describe_zone),
     # These two are used only if msgpack refuses a value.
     int: (lambda digits: int(digits, 16), lambda number: b"%x" % number),
     str: tuple(methodcaller(name, "utf-8", "surrogatepass") for name in ("decode", "encode")),
@@ -128,6 +121,12 @@ _FOREIGN: Final[dict[tuple[str, str], Callable[[Any], Any]]] = {
     },
 }
 """The scalars of other libraries, each with what gets the one argument of its constructor."""
+_REST_FRAMEWORK: Final[dict[tuple[str, str], Callable[[Any], Any]]] = {
+    ("rest_framework.utils.serializer_helpers", "ReturnDict"): dict,
+    ("rest_framework.utils.serializer_helpers", "ReturnList"): list,
+    ("rest_framework.relations", "Hyperlink"): str.__str__,
+}
+"""The parts of ``serializer.data`` that refer to its serializer or its rows, which are left out."""
 
 
 class TooLarge(Exception):
@@ -143,7 +142,7 @@ def encode(
 ) -> tuple[bytes, Any]:
     """Return the bytes of a value, and the copy that decoding them would give.
 
-    ``check`` is called with the class of each row before the row is read.
+    ``check`` is called with the class of each row, and of each zone of pytz or dateutil, before it is read.
 
     Raises:
         Inexact: This value would come back changed.
@@ -329,7 +328,8 @@ class _Encoder:
                 return self._records_of(cls, values)
             tag, names, cells = orm_rows.split_result_rows(values)
             places, distinct = _distinct(names, key=tuple)
-            return "result", tag, places, [[*map(str, each)] for each in distinct], self.node(cells)
+            labels = [[name and str(name) for name in each] for each in distinct]
+            return "result", tag, places, labels, self.node(cells)
         if _is_record(cls):
             return self._records_of(cls, values)
         if get := _FOREIGN.get((cls.__module__, cls.__name__)):
@@ -337,7 +337,9 @@ class _Encoder:
         if issubclass(cls, enum.Enum):
             places, members = _distinct(values)
             return "enum", self._name(cls), places, self.node([m.value for m in members])
-        if base := orm_rows.tracked_base(cls):
+        if base := orm_rows.tracked_base(cls) or _REST_FRAMEWORK.get(
+            (cls.__module__, cls.__name__)
+        ):
             return "copy", self.node([*map(base, values)])
         if replaced_class(cls):
             return "copy", self.node([*map(to_standard, values)])
@@ -345,7 +347,8 @@ class _Encoder:
 
     def _instances(self, cls: Any, values: Column) -> Node:
         if issubclass(cls, dt.tzinfo):
-            raise Inexact(f"its time zone is a {cls.__name__}; use a zone of zoneinfo")
+            self._check(cls)
+            return "tzinfo", self.node([*map(by_name.describe_zone, values)])
         is_container = instances.container_base(values[0]) is not None
         if (
             instances.has_hidden_state(values[0])

@@ -192,6 +192,8 @@ def _as_builtin(part: Any) -> Any:
         return [getattr(part, name, None) for name in fields]
     if issubclass(kind, dict):
         return dict(dict.items(part))
+    if kind is frozendict:
+        return dict(part)
     return [*part] if issubclass(kind, (*CONTAINERS, deque)) else None
 
 
@@ -261,7 +263,7 @@ def states_of(parts: Collection[Any]) -> list[Any]:
 @functools.lru_cache(maxsize=1024)
 def _parts_getter(kind: Any) -> Callable[[Any], Iterable[Any]]:
     """Return a function that gives the objects which an instance stores, without any query."""
-    if issubclass(kind, (*CONTAINERS, deque)) or field_names(kind) is not None:
+    if issubclass(kind, (*CONTAINERS, deque, frozendict)) or field_names(kind) is not None:
         return gc.get_referents
     if str(kind.__module__).startswith("sqlalchemy."):  # Only a Row or a RowMapping holds data.
         if issubclass(kind, Mapping):
