@@ -26,7 +26,7 @@ from fencepost._core.variables import setting
 from fencepost._transactions import Step, Transaction
 from fencepost._transactions.sqlalchemy import await_only, can_await, current, of_connection
 from fencepost.likes.engine.assembly import LikeEngine
-from fencepost.likes.sql.checks.audit import counts_of_rows
+from fencepost.likes.following.moves import Moves, differences
 from fencepost.likes.sql.mapping.ids import ids_in, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.store import Id
@@ -266,8 +266,8 @@ class Cascades:
 
 # -- What one transaction has done to likes.
 #
-# The counts move only just before the commit, because the application may still write them itself. Its
-# items are locked until then, so no flush can interfere. Autocommit has neither a lock nor a last moment, so
+# The counts move only just before the commit, because the application may still write them itself.
+# ``moves`` decides how far. Autocommit has neither a lock nor a last moment, so
 # there the counts are the application's, apart from the likes of a user whom a session deletes. Those are
 # subtracted at once, and added again if the application goes on to subtract them too.
 
@@ -287,7 +287,11 @@ class Entry:
         users: The users that it has deleted.
         changed: The other items whose like rows it may have changed.
         counted: The items whose counts it has written.
-        stored: The counts that the items it has locked had before.
+        stored: The counts that the items it has locked or read had before.
+        surplus: For the items that it has read without a lock, the part of each count without rows.
+        raced: Those of its unlocked items whose counts have changed while it ran.
+        edited: The items whose like rows it has changed by itself, and not through a deletion.
+        replaced: The items whose rows it has deleted, even if a later statement inserts them again.
         added: The new likes that the counts must include.
         removed: The former likes that the counts must no longer include.
     """
@@ -298,6 +302,10 @@ class Entry:
     changed: set[Any] = field(default_factory=set)
     counted: set[Any] = field(default_factory=set)
     stored: dict[Id, Any] = field(default_factory=dict)
+    surplus: dict[Id, list[int]] = field(default_factory=dict)
+    raced: set[Id] = field(default_factory=set)
+    edited: set[Id] = field(default_factory=set)
+    replaced: set[Id] = field(default_factory=set)
     added: list[Like] = field(default_factory=list)
     removed: list[Like] = field(default_factory=list)
 
@@ -308,12 +316,14 @@ class Account:
     Attributes:
         counted: The items whose counts the application has written. None stands for any.
         edited: Under autocommit, the items that earlier statements have dropped from the cache.
+        first_read: The step at which each item's counts were first read or locked.
         taken: Under autocommit, what has been subtracted from each item's counts for deleted users.
     """
 
     def __init__(self) -> None:
         self.counted: set[Any] = set()
         self.edited: set[Any] = set()
+        self.first_read: dict[Id, Step] = {}
         self.taken: dict[Id, list[int]] = {}
         self.entries: list[Entry] = []
         self.postponed: list[Callable[[], None]] = []
@@ -325,6 +335,13 @@ class Account:
         postponed, self.postponed = self.postponed, []
         for work in postponed:
             work()
+
+    def note_read(self, items: set[Id], step: Step) -> set[Id]:
+        """Remember that a step reads counts, and return the items for which it is the first."""
+        earlier = self.first_read
+        new = {item for item in items if item not in earlier or earlier[item].is_undone}
+        earlier |= dict.fromkeys(new, step)
+        return new
 
     def note_deleted(self, likes: Iterable[Like], step: Step) -> None:
         """Remember deleted likes. The ORM deletes them before their item or user."""
@@ -346,35 +363,25 @@ class Account:
     def move_counts(self, connection: Connection, tables: LikeTables, *, is_final: bool) -> None:
         """Add the entries' likes to each count that the application has not written itself."""
         self.catch_up()
-        added: list[Like] = []
-        removed: list[Like] = []
-        before: dict[Id, Any] = {}
-        unsure: set[Id] = set()  # A write of unknown counts came before their first read.
+        moves = Moves()
         for entry in self.live():
             self.counted |= entry.counted
+            new = entry.stored.keys() - moves.before.keys()
             if None in self.counted:
-                unsure |= entry.stored.keys() - before.keys()
-            before |= {item: entry.stored[item] for item in entry.stored.keys() - before.keys()}
-            added += entry.added
-            removed += entry.removed
-            entry.added, entry.removed, entry.counted, entry.stored = [], [], set(), {}
-        counted = self.counted
+                moves.unsure |= new
+            moves.before |= {item: entry.stored[item] for item in new}
+            moves.surplus |= entry.surplus
+            moves.raced |= entry.raced
+            moves.edited |= entry.edited
+            moves.replaced |= entry.replaced
+            moves.added += entry.added
+            moves.removed += entry.removed
+            entry.added, entry.removed, entry.stored, entry.surplus = [], [], {}, {}
+            entry.counted, entry.raced, entry.edited, entry.replaced = set(), set(), set(), set()
+        moves.counted = self.counted
         if is_final:
-            self.counted = set()
-        if (counts := tables.counts) is None:
-            return
-        deltas = tables.deltas(added, removed)
-        now = lock_items(connection, tables, deltas.keys() - counted)
-        # A trigger, or SQL text, has written the others. Without a lock, so may another request.
-        deltas = {
-            item: deltas[item] for item in now if not is_final or now[item] == before.get(item)
-        }
-        after = counts.moved(now, deltas)
-        for item, rows in counts_of_rows(connection, tables, [*unsure & after.keys()]).items():
-            if rows != after[item]:  # Only the rows can show that a count still lacks the likes.
-                del deltas[item]
-        deltas = {item: differences(after[item], now[item]) for item in deltas}
-        counts.write(connection, deltas, add=True)
+            self.counted, self.first_read = set(), {}
+        deltas = moves.apply(connection, tables, is_final=is_final)
         for item, row in () if is_final else deltas.items():
             self.taken[item] = differences(self.taken.get(item, [0] * len(row)), row)
 
@@ -417,7 +424,7 @@ class Ledger:
         """Move the counts of all accounts. Unless this ``is_final``, the application may go on."""
         self._may_have_committed = True
         with own_statements():
-            for follower, account in self.accounts.items():
+            for follower, account in sorted(self.accounts.items(), key=lambda each: each[0].name):
                 account.move_counts(connection, follower.tables, is_final=is_final)
 
     def forget_entries(self) -> None:
@@ -457,11 +464,6 @@ def lock_items(connection: Connection, tables: LikeTables, items: Iterable[Id]) 
         return dict(tables.counts.read(connection, [*items]))
     query = select(tables.item).order_by(tables.item).with_for_update(key_share=True)
     return dict.fromkeys(ids_in(connection, query, tables.item, sorted(items)))
-
-
-def differences(new: Iterable[int | None], old: Iterable[int | None]) -> list[int]:
-    """Return how far each count of an item has moved."""
-    return [(after or 0) - (before or 0) for after, before in zip(new, old, strict=True)]
 
 
 def _after_guest_commit(session: Session) -> None:

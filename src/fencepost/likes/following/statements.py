@@ -69,6 +69,11 @@ class Write:
         return is_writing and "compiled_cache" in self.context.execution_options
 
     @property
+    def executions(self) -> int:
+        """The number of its parameter sets."""
+        return len(self._parameters)
+
+    @property
     def only_inserts(self) -> bool:
         """Whether it leaves all existing rows as they are."""
         return isinstance(self.statement, sa.Insert) and not self._conflict_updates

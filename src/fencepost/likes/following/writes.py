@@ -25,7 +25,6 @@ from fencepost.likes.following.followers import (
     Follower,
     Like,
     as_ids,
-    differences,
     followers_of,
     in_database,
     is_own,
@@ -33,15 +32,17 @@ from fencepost.likes.following.followers import (
     lock_items,
     own_statements,
 )
+from fencepost.likes.following.moves import differences, read_surplus
 from fencepost.likes.following.statements import UNKNOWN, Write, is_incomplete, writes_in
+from fencepost.likes.sql.checks.audit import likes_by_kind
 from fencepost.likes.sql.mapping.counts import Counts
-from fencepost.likes.sql.mapping.ids import equals, has_value, ids_in, rows_in
+from fencepost.likes.sql.mapping.ids import equals, has_value, ids_in, longest_list, rows_in
 from fencepost.likes.sql.writing.rows import call_hook
 from fencepost.likes.store import Id
 from fencepost.sql.connections import events
 from fencepost.sql.dialects import is_mysql
 
-_LISTED: Final = 400  # Ids per IN list.
+_MAX_PROBES: Final = 10_000  # Beyond this many pairs, counting all likes of the items is cheaper.
 Stages = Iterator[None]
 
 _may_matter: Final = re.compile(
@@ -121,7 +122,7 @@ class _Work:
         for item, numbers in lock_items(self._connection, tables, before).items():
             fall = differences(before[item], numbers)
             if all(min(0, n) <= by <= max(0, n) for by, n in zip(fall, taken[item], strict=True)):
-                counts.write(self._connection, {item: fall}, add=True)
+                counts.add(self._connection, {item: fall})
                 taken[item] = differences(taken[item], fall)
 
     def new_item(self) -> Stages:
@@ -154,7 +155,8 @@ class _Work:
             moves_counts = False
             compares = may_be_claimed = compares and is_delete and write.is_flush
         is_known = not any(map(is_incomplete, found if compares else found[:1]))
-        if compares and not is_known:
+        locks = tables.dialect.name != "postgresql"  # ``moves`` explains the difference.
+        if compares and locks and not is_known:
             # A flush locks items before likes, and may add some meanwhile.
             self._lock(entry, self._items(write.queried(names[:1], lock=False)[0]))
         if not is_known:
@@ -165,18 +167,50 @@ class _Work:
             self._account.taken.pop(item, None)
         if not compares:
             return
-        self._lock(entry, items)
+        counts = tables.counts if moves_counts and not locks else None
+        if locks:
+            self._lock(entry, items)
+        stored = self._read_counts(entry, counts, items) if counts else {}
         users = None if is_incomplete(found[1]) else found[1]
-        before = self._likes(items, users)
+        read = partial(self._numbers, items, users)
+        if may_be_claimed:
+            read = partial(self._likes, items, users, self._deleted_pairs(names, found))
+        before = read()
         yield
         yield
-        after = self._likes(items, users)
+        after = read()
         if may_be_claimed:
             gone = (like for like in before - after if like[1] is not None)
             self._account.note_deleted(gone, entry.step)
         if moves_counts:
             entry.added = [*(after - before).elements()]
             entry.removed = [*(before - after).elements()]
+            entry.edited = items
+        if counts:
+            now = counts.read(self._connection, stored, lock=False)
+            entry.raced = {item for item in now if now[item] != stored[item]}
+
+    def _read_counts(self, entry: Entry, counts: Counts, items: set[Id]) -> dict[Id, Any]:
+        """Return the counts of items without a lock. The first read of each notes its surplus."""
+        new = self._account.note_read(items, entry.step)
+        entry.stored, entry.surplus = read_surplus(self._connection, self._tables, counts, new)
+        return {**entry.stored, **counts.read(self._connection, items - new, lock=False)}
+
+    def _deleted_pairs(self, names: list[str], found: list[list[Any]]) -> list[Any] | None:
+        """Return the (item, user) of each row that a DELETE can reach, if it names many of both."""
+        if any(len({*values}) < 2 or is_incomplete(values) for values in found):
+            return None
+        if not 1 < self._write.executions == len(found[0]) == len(found[1]):
+            found = self._write.queried(names)
+        if any(map(is_incomplete, found)) or self._write.is_nested or None in found[1]:
+            return None
+        user_kind = self._tables.user_ids.kind
+        return [
+            (item, user)
+            for given_item, given_user in zip(*found, strict=True)
+            for item in self._items([given_item])
+            for user in as_ids([given_user], user_kind)
+        ]
 
     def deletion(self, keys: list[sa.Column[Any]]) -> Stages:
         """Follow a deletion of items or users, or of rows from which the database cascades to them."""
@@ -212,12 +246,14 @@ class _Work:
             )
             call_hook(self._connection, tables, [], self._remove_items(entry, own_items))
             self._remove_users(entry, own_users, liked)
+            entry.replaced |= own_items
             items, users = items - own_items, users - own_users
         yield
         # A row can survive, as when a trigger moves it or the database ignores the foreign key.
         gone = items - self._existing(tables.item, items)
         self._remove_users(entry, users - self._existing(user, users), liked, without=gone)
         entry.changed |= gone
+        entry.replaced |= gone
         if gone:  # An import may insert them again.
             self._account.postponed.append(partial(self._remove_missing, entry, gone))
 
@@ -266,20 +302,46 @@ class _Work:
             of_batch = sa.or_(*(equals(connection, column, each) for each in batch))
             connection.execute(sa.delete(tables.likes).where(of_batch, *conditions))
 
-    def _likes(self, items: set[Id], users: list[Any] | None) -> Counter[Like]:
-        """Return the likes of items, at least those by ``users``. A user's duplicates count once."""
-        tables = self._tables
-        conditions: list[Any] = [True]
-        if users is not None:
-            ids = as_ids(users, tables.user_ids.kind)
-            if min(len(ids), len(items)) <= _LISTED:
-                conditions = [tables.like_user.in_(batch) for batch in batches(ids, _LISTED)]
-                conditions += [tables.like_user.is_(None)] * (None in users)
+    def _numbers(self, items: set[Id], users: list[Any] | None) -> Counter[Like]:
+        """Count the likes of items in SQL, at least those by ``users``. The keys have no user."""
+        tables, connection = self._tables, self._connection
+        query = likes_by_kind(tables)
+        if users is not None and len({*users}) * len(items) <= _MAX_PROBES:
+            query = query.where(sa.or_(sa.false(), *self._by_users(users)))
         # On MySQL, two inserts would deadlock over the gap that each has locked.
-        query = self._query(*tables.identity, lock=not self._write.only_inserts)
+        if is_mysql(tables.dialect) and not self._write.only_inserts:
+            query = query.with_for_update()
+        rows = rows_in(connection, query, tables.like_item, [*items], size=longest_list(connection))
+        kind = tables.item_ids.kind
+        return Counter({(kind(str(item)), None, *of_kind): n for item, *of_kind, n in rows})
+
+    def _by_users(self, users: list[Any]) -> list[Any]:
+        """Return conditions that together select the likes of the users."""
+        column = self._tables.like_user
+        ids = as_ids(users, self._tables.user_ids.kind)
+        conditions = [column.in_(part) for part in batches(ids, longest_list(self._connection))]
+        return conditions + [column.is_(None)] * (None in users)
+
+    def _likes(
+        self, items: set[Id], users: list[Any] | None, pairs: list[Any] | None = None
+    ) -> Counter[Like]:
+        """Lock and return the likes of items by ``users``, or only ``pairs``. Duplicates count once."""
+        tables = self._tables
+        query = self._query(*tables.identity, lock=False).with_for_update()
+        searches = [(query, [*items])]
+        if pairs is not None:
+            key = sa.tuple_(tables.like_item, tables.like_user)
+            searches = [
+                (query.where(key.in_(part)), [*{item for item, _ in part}])
+                for part in batches(pairs, 300)
+            ]
+        elif users is not None:
+            searches = [(query.where(each), [*items]) for each in self._by_users(users)]
         likes = Counter[Like]()
-        for condition in conditions:
-            rows = rows_in(self._connection, query.where(condition), tables.like_item, [*items])
+        for search, ids in searches:
+            rows = rows_in(
+                self._connection, search, tables.like_item, ids, size=longest_list(self._connection)
+            )
             for item, user, *kind in rows:
                 like = tables.item_ids.kind(str(item)), user, *kind
                 likes[like] = likes[like] + 1 if user is None else 1
@@ -309,6 +371,7 @@ class _Work:
         return {*ids_in(self._connection, query, column, sorted(ids))}
 
     def _lock(self, entry: Entry, items: set[Id]) -> None:
+        self._account.note_read(items, entry.step)
         entry.stored |= lock_items(self._connection, self._tables, items - entry.stored.keys())
 
     def _lock_database(self) -> None:
