@@ -1,17 +1,23 @@
-"""Likes refuse a server that could lose them, while stored likes are still shown and saved."""
+"""Likes are committed on a server that could lose them, and refuse one that could evict them."""
 
 import contextlib
 
 import pytest
+import redis
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
 
-from fencepost import AsyncClient, Client, Refused
+from fencepost import AsyncClient, Client, FencepostError, Refused
 from fencepost.likes import SqlLikes
+from fencepost.likes.engine import durability
 from fencepost.testing import ScratchServer
+from support.servers.cluster import ClusterProcess
+from support.servers.sentinels import SentinelDeployment
 from support.servers.valkey import ServerProcess
 from support.until import until_sync
 
-THREE_CURES = r'appendonly yes.*durability="committed".*durability="behind".*loses'
+SLOWER = "shows no append-only file"
 
 
 def store_on(engine, **options):
@@ -50,44 +56,93 @@ def open_likes(url, store, namespace="fp", **options):
         yield client, client.likes("posts", store=store, shards=1, **options)
 
 
-def test_server_without_append_only_file_is_refused_until_it_has_one(stock_server, store, caplog):
+def saved(store):
+    with store.engine.connect() as connection:
+        return set(connection.scalars(sa.text("SELECT user_id FROM likes")))
+
+
+def test_like_is_committed_until_the_server_has_an_append_only_file(stock_server, store, caplog):
     with open_likes(stock_server.url, store) as (client, likes):
-        assert likes.like(1, 7, durability="behind").changed
-        for call in (likes.check, lambda: likes.like(1, 8), lambda: likes.unlike(1, 7)):
-            with pytest.raises(Refused, match=THREE_CURES):
-                call()
-        likes.check(on_down="log")
-        assert "new likes will be refused" in caplog.text
-        assert likes.status(1, 7).liked
-        assert likes.drain(30) == 0
-        client.command("CONFIG", "SET", "appendonly", "yes")
-        likes.check()
+        assert likes.like(1, 7).changed
         assert likes.like(1, 8).count == 2
+        assert likes.unlike(1, 7).changed
+        assert saved(store) == {8}
+        assert caplog.text.count(SLOWER) == 1
+        likes.check()
+        assert caplog.text.count(SLOWER) == 2
+        assert likes.like(1, 9, durability="behind").changed
+        assert saved(store) == {8}
+
+        client.command("CONFIG", "SET", "appendonly", "yes")
+        users = iter(range(10, 10_000))
+        until_sync(lambda: likes.like(1, user := next(users)) and user not in saved(store))
+        likes.check()
+        assert caplog.text.count(SLOWER) == 2
 
 
 @pytest.mark.anyio
-async def test_async_like_is_refused_too(stock_server, store):
+async def test_async_like_is_committed_too(stock_server, store):
+    engine = create_async_engine(store.engine.url.set(drivername="sqlite+aiosqlite"))
     async with AsyncClient.from_url(stock_server.url, timeout=30) as client:
-        with pytest.raises(Refused, match=THREE_CURES):
-            await client.likes("posts", store=store).like(1, 7)
+        likes = client.likes("posts", store=store, shards=1)
+        await likes.like(1, 7)
+        assert saved(store) == {7}
+        async with engine.begin() as connection:
+            await connection.exec_driver_sql("INSERT INTO posts VALUES (2)")
+            await likes.like(1, 8)
+            assert saved(store) == {7}
+        assert saved(store) == {7, 8}
+    await engine.dispose()
 
 
-@pytest.mark.parametrize("durability", ["committed", "behind"])
-def test_chosen_durability_needs_no_append_only_file(stock_server, store, durability):
-    with open_likes(stock_server.url, store, durability=durability) as (_, likes):
+@pytest.mark.parametrize("end", [Session.commit, Session.rollback])
+@pytest.mark.parametrize("statement", ["INSERT INTO posts VALUES (2)", "BEGIN IMMEDIATE"])
+def test_like_is_saved_when_a_blocking_transaction_ends(stock_server, store, statement, end):
+    with open_likes(stock_server.url, store) as (_, likes), Session(store.engine) as session:
+        session.execute(sa.text("SELECT id FROM posts")).all()
+        likes.like(1, 7)
+        assert saved(store) == {7}
+        session.execute(sa.text(statement))
+        assert likes.like(1, 8).count == 2
+        assert saved(store) == {7}
+        end(session)
+        assert saved(store) == {7, 8}
+
+
+def test_control_commit_waits_for_the_callers_transaction(stock_server, store, monkeypatch):
+    monkeypatch.setattr(durability, "_may_block", lambda _: False)
+    with (
+        open_likes(stock_server.url, store, commit_wait=0.2) as (_, likes),
+        Session(store.engine) as session,
+    ):
+        likes.status(1, 7)
+        session.execute(sa.text("INSERT INTO posts VALUES (2)"))
+        with pytest.raises(FencepostError):
+            likes.like(1, 7)
+
+
+@pytest.mark.parametrize("level", ["committed", "behind"])
+def test_chosen_durability_is_kept_without_a_warning(stock_server, store, level, caplog):
+    with open_likes(stock_server.url, store, durability=level) as (_, likes):
         likes.check()
         assert likes.like(1, 7).changed
+        assert bool(saved(store)) == (level == "committed")
+    assert SLOWER not in caplog.text
 
 
-def test_server_that_hides_its_persistence_is_accepted(stock_server, store):
-    with open_likes(stock_server.url, store) as (client, likes):
-        client.command("ACL", "SETUSER", "default", "-info")
-        assert likes.like(1, 7).changed
+def test_server_that_hides_its_persistence_counts_as_having_none(store):
+    with ServerProcess(exempt=False, aof="no", port=0) as server:
+        with redis.Redis(port=server.port) as admin:
+            admin.execute_command("ACL", "SETUSER", "default", "-info")
+        with open_likes(server.url, store) as (_, likes):
+            likes.like(1, 7)
+            assert saved(store) == {7}
 
 
 def test_temporary_server_of_the_test_helpers_is_exempt(store):
     with ScratchServer() as server, open_likes(server.url, store) as (_, likes):
         assert likes.like(1, 7).changed
+        assert not saved(store)
 
 
 def test_shared_server_of_the_test_helpers_is_exempt(stock_server, store, monkeypatch):
@@ -99,22 +154,49 @@ def test_shared_server_of_the_test_helpers_is_exempt(stock_server, store, monkey
         open_likes(stock_server.url, store, shared.namespace_for("fp")) as (_, likes),
     ):
         assert likes.like(1, 7).changed
+        assert not saved(store)
 
 
-def test_failover_does_not_start_the_refusal(stock_server, store):
-    with (
-        ServerProcess("valkey", "--repl-diskless-sync-delay", "0", aof="no", port=0) as primary,
-        Client.from_url(stock_server.url, timeout=30) as admin,
-    ):
-        admin.command("REPLICAOF", "127.0.0.1", primary.port)
-        until_sync(lambda: b"master_link_status:up" in admin.command("INFO", "replication"))
-        admin.command("REPLICAOF", "NO", "ONE")
-        with open_likes(stock_server.url, store) as (_, likes):
-            assert likes.like(1, 7).changed
-        admin.command("CONFIG", "SET", "repl-backlog-ttl", 1)  # It forgets its former primary.
-        until_sync(lambda: b"second_repl_offset:-1" in admin.command("INFO", "replication"))
-        with open_likes(stock_server.url, store) as (_, likes):
-            assert likes.like(1, 8).changed
+def assert_commits_after_failover(url, store, primary, fail_over):
+    """The primary has an append-only file, and its replica has none."""
+    with redis.Redis(port=primary.port) as admin:
+        admin.config_set("appendonly", "yes")
+    with open_likes(url, store) as (_, likes):
+        likes.like(1, 7)
+        assert not saved(store)
+        fail_over()
+
+        def is_accepted():
+            with contextlib.suppress(FencepostError):
+                return likes.like(1, 8).liked
+            return False
+
+        until_sync(is_accepted)
+        assert 8 in saved(store)
+
+
+@pytest.fixture
+def stock_settings(monkeypatch):
+    monkeypatch.setattr("support.servers.valkey.TEST_CONFIG", "conf")
+
+
+@pytest.mark.usefixtures("stock_settings")
+def test_like_is_committed_after_a_sentinel_failover(store):
+    with SentinelDeployment(stable=True) as servers:
+        with redis.Redis(port=servers.pair.replica.port) as admin:
+            admin.config_set("appendonly", "no")
+        assert_commits_after_failover(servers.url, store, servers.primary, servers.kill_primary)
+
+
+@pytest.mark.usefixtures("stock_settings")
+def test_like_is_committed_after_a_cluster_failover(store):
+    with ClusterProcess(1, replicas=True) as cluster:
+
+        def fail_over():
+            cluster.execute(1, "CLUSTER", "FAILOVER", "TAKEOVER")
+            until_sync(lambda: b"role:slave" in cluster.raw(0, "INFO", "replication"))
+
+        assert_commits_after_failover(cluster.url, store, cluster.nodes[0], fail_over)
 
 
 def test_allkeys_refuses_new_likes_and_still_saves_the_pending_ones(store):
@@ -151,7 +233,7 @@ def test_hook_sends_its_job_and_a_user_is_forgotten_under_allkeys(store):
             assert queue.count().ready == 2
 
 
-def test_stored_job_may_like_without_an_append_only_file(stock_server, store):
+def test_like_of_a_job_is_committed_without_an_append_only_file(stock_server, store):
     with open_likes(stock_server.url, store) as (client, likes):
         queue = client.jobs("imports")
 
@@ -161,6 +243,4 @@ def test_stored_job_may_like_without_an_append_only_file(stock_server, store):
 
         import_like.send()
         queue.worker().run(burst=True)
-        assert likes.status(1, 7).liked
-        with pytest.raises(Refused, match=THREE_CURES):
-            likes.like(1, 8)
+        assert saved(store) == {7}

@@ -151,17 +151,20 @@ def check_persistence(info: Fields, config: Fields) -> Iterator[Finding]:
         "before you change the server's file, because a restart that turns appendonly on starts "
         "without the data."
     )
+    slower = (
+        "Likes without durability= are slower here, because each is committed before its reply."
+    )
     fsync = config.get("appendfsync")
     for field in ("aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"):
         if info.get(field, "ok") != "ok":
             text = f"The server failed to write to disk ({field}) and may reject writes."
             yield Finding("danger", "persistence", text, DISK_FIX)
     if "aof_enabled" not in info:
-        yield unchecked("persistence", "persistence settings", fix)
+        yield unchecked("persistence", "persistence settings", f"{slower} {fix}")
     elif info["aof_enabled"] != "1":
         lost = "all data" if config.get("save") == "" else "all writes since the last snapshot"
         text = f"The append-only file is off, so a crash loses {lost}, including jobs and unflushed changes."
-        yield Finding("warning", "persistence", text, fix, STATEFUL)
+        yield Finding("warning", "persistence", f"{text} {slower}", fix, STATEFUL)
     elif fsync == "no":
         text = (
             "appendfsync is no, so a power failure loses whatever the kernel has not written yet."

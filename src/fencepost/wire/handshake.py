@@ -50,7 +50,7 @@ class ServerInfo:
         health_check: The encoded command for health checks. Its reply includes the server's role
             if the connection needs a primary and the server can report it. If it is INFO, the
             reply also updates the facts that an operator can change.
-        may_lose_likes: The result of ``may_lose_likes()`` for the handshake's INFO.
+        may_lose_likes: The result of ``may_lose_likes()`` for the latest INFO.
         restored_ms: The server time by which it had started from a snapshot, or 0 if it did not.
         rejects_writes: Whether it rejects all writes. A server that is only full does not.
         write_check: The encoded command that decides this, if the last health check left a doubt.
@@ -93,6 +93,7 @@ class ServerInfo:
         return replace(
             self,
             eviction_policy=info.get("maxmemory_policy", self.eviction_policy),
+            may_lose_likes=may_lose_likes(info) if info else self.may_lose_likes,
             rejects_writes=info.get(_GOOD_REPLICAS) == "0",
             write_check=write_check,
         )
@@ -150,15 +151,8 @@ async def handshake(address: Address, send: Pipeline) -> ServerInfo:
 
 
 def may_lose_likes(info: dict[str, str]) -> bool:
-    """Return whether a server reports no append-only file, and is not exempt from needing one."""
-    # A promoted replica is exempt, because a failover must not stop the likes of a running site. It
-    # forgets its former primary's offset after an hour without replicas of its own.
-    was_replica = (
-        info.get("second_repl_offset", "-1") != "-1"
-        or info.get("total_net_repl_input_bytes", "0") != "0"
-    )
-    is_for_tests = info.get("config_file", "").endswith(TEST_CONFIG)
-    return info.get("aof_enabled") == "0" and not (was_replica or is_for_tests)
+    """Return whether a server shows no append-only file. That of the test helpers needs none."""
+    return info.get("aof_enabled") != "1" and not info.get("config_file", "").endswith(TEST_CONFIG)
 
 
 def reports_replica(reply: Any) -> bool:

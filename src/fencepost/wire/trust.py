@@ -22,7 +22,7 @@ class Trust:
 
     Attributes:
         latest_ms: The latest time of any server. A hit on a newer entry tests only this.
-        keep_likes: The identities of the servers whose handshake has shown that they suit likes.
+        lose_likes: The ``ServerInfo.process`` of each server that shows no append-only file.
     """
 
     def __init__(self, endpoint: Callable[[], Endpoint | None]) -> None:
@@ -31,12 +31,14 @@ class Trust:
         self._restored: dict[str, float] = {}
         self._rejecting: dict[str, float] = {}
         self.latest_ms = 0.0
-        self.keep_likes: set[str] = set()
+        self.lose_likes: set[str] = set()
 
     def report(self, address: str, info: ServerInfo) -> None:
         """Record what a connection has found out about its server."""
-        if not info.may_lose_likes:
-            self.keep_likes.add(info.identity)
+        if info.may_lose_likes:
+            self.lose_likes.add(info.process)
+        else:
+            self.lose_likes.discard(info.process)
         # Outside a cluster, each primary continues the data of the one before it.
         server = address if isinstance(self._endpoint(), Routing) else ""
         if info.restored_ms:

@@ -21,6 +21,8 @@ from django.utils.functional import LazyObject
 from fencepost._context import SyncContext
 from fencepost._core.iterables import batches, grouped
 from fencepost._core.port import run_sync
+from fencepost._transactions import Transaction
+from fencepost._transactions.django import OfConnection, of_connection
 from fencepost.errors import Refused
 from fencepost.integrations.django.likes.store import ModelStore
 from fencepost.integrations.django.orm import like_deletions
@@ -389,6 +391,20 @@ def _saved(instance: Any, key: Any) -> Any:
 # -- The caller's transaction.atomic() block, as the like cache sees it.
 
 
+def _has_transaction_id(connection: Any) -> bool:
+    with connection.cursor() as cursor:  # The first write or row lock assigns an id.
+        cursor.execute("SELECT pg_current_xact_id_if_assigned() IS NOT NULL")
+        return bool(cursor.fetchone()[0])
+
+
+def _may_hold_any_lock(current: OfConnection) -> bool:
+    connection = current.connection
+    if connection.vendor == "postgresql":
+        return current.has_written or _has_transaction_id(connection)
+    locks_at_start = connection.settings_dict["OPTIONS"].get("transaction_mode")
+    return bool(current.last_statement or locks_at_start)
+
+
 class AtomicBlock:
     """The ``CallerTransaction`` of a ``ModelStore``. It follows the calling thread's connection."""
 
@@ -402,16 +418,21 @@ class AtomicBlock:
         connection = self._schema.connection
         if not self.is_open() or connection.vendor == "sqlite":
             return self.is_open()
-        if connection.vendor == "postgresql":
-            with connection.cursor() as cursor:  # The first write or row lock assigns an id.
-                cursor.execute("SELECT pg_current_xact_id_if_assigned() IS NULL")
-                if cursor.fetchone()[0]:
-                    return False
+        if connection.vendor == "postgresql" and not _has_transaction_id(connection):
+            return False
         for delay in _PROBE_DELAYS:
             time.sleep(delay)
             if self._store.can_lock(items):
                 return False
         return True
+
+    def blockers(self, *, own: bool) -> list[Transaction]:
+        """A flush also needs the user's row, and its hook can need any row of any database."""
+        store = self._store
+        found = store.other_transactions()
+        if own and self.is_open():
+            found += filter(None, [of_connection(self._schema.connection)])
+        return [each for each in found if _may_hold_any_lock(each)]
 
     def statuses(
         self, pending: Mapping[Id, Mapping[Id, StateChange]], user: Id | None
