@@ -457,7 +457,7 @@ def test_rows_outside_where_leave_the_cache_alone(site):
     vote = site.Vote.objects.create(story=story, user_id=ann, value=-1)
     with transaction.atomic():
         vote.save()
-    vote.delete()
+        vote.delete()
     assert likes.status(story.pk, ann) == LikeStatus(False, 0)
     assert likes.stats()["misses"] == misses
 

@@ -463,7 +463,7 @@ def test_edit_takes_the_write_lock_of_sqlite_before_it_reads(site):
 
     with connection.execute_wrapper(record):
         answers.add(site.readers[0])
-    assert statements == ["UPDATE", "SELECT", "INSERT", "UPDATE"]
+    assert statements == ["UPDATE", "SELECT", "INSERT", "SELECT", "UPDATE"]
 
 
 @on_sqlite

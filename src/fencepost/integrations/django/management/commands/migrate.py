@@ -9,10 +9,11 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from django.core.management import CommandError
 from django.db.models.signals import post_migrate
 
 from fencepost.integrations.django.apps import tables_are_current
-from fencepost.integrations.django.checks import check_like_tables
+from fencepost.integrations.django.checks import check_like_tables, unfilled_counts
 from fencepost.integrations.django.management.replaced import replaced_command
 
 _Replaced: Any = replaced_command("migrate")
@@ -22,7 +23,10 @@ class Command(_Replaced):
     """Extends the project's ``migrate`` command."""
 
     def handle(self, *args: Any, **options: Any) -> Any:
-        """Migrate as usual. With ``--check``, also fail if fencepost's tables need a migration."""
+        """Migrate as usual, and then fail if like counts were never filled.
+
+        With ``--check``, also fail if fencepost's tables need a migration.
+        """
         changed: set[str] = set()
 
         def record(using: str, plan: object = None, **_: object) -> None:
@@ -44,4 +48,7 @@ class Command(_Replaced):
                 "fencepost's tables are missing or outdated. Run `manage.py migrate`."
             )
             sys.exit(1)
+        only_reports = options.get("plan") or options.get("check_unapplied") or options.get("prune")
+        if not only_reports and (unfilled := unfilled_counts(options["database"])):
+            raise CommandError("\n".join(unfilled))
         return output
