@@ -31,6 +31,8 @@ def _float_to_str(arg: object) -> object:
 ASKING: Final = pack(("ASKING",))
 BULK_BYTES: Final = 64 * 1024
 """The async transport uses a second connection for requests and replies larger than this."""
+LARGE_REPLY_BYTES: Final = 8 * 1024
+"""Beyond this size, each part of a reply restarts its deadline. A lock or an election gets less."""
 PING: Final = pack(("PING",))
 
 # Reasons why a connection ended, as they appear in errors and Disconnected events.

@@ -5,7 +5,8 @@ read and discarded. When the connection ends, written requests fail with ``Outco
 unwritten ones with ``Unavailable``. Reconnecting is the job of ``AsyncPool``.
 
 A call costs one future and no task, timer or lock. Deadlines are recorded per write, and a single
-timer checks the oldest.
+timer checks the oldest. Each part of a large reply restarts the deadline of its own request and batch.
+Other requests behind it fail in time, and the connection stays open.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from copy import copy
 from functools import partial
+from itertools import islice
 from time import monotonic
 from typing import Any, Final
 
@@ -62,6 +64,8 @@ class AsyncConnection(asyncio.BufferedProtocol):
         open: Whether the connection accepts more requests now.
         lost: Why the connection ended, or "" while it is open.
         retired: Why it accepts no more requests although replies are still due, or "".
+        is_bulk: Whether it carries only large values, whose requests then count as one batch.
+        receiving_until: The ``monotonic()`` time at which the last large reply would time out.
         offset_ms: The server's clock minus ``clock()``, in milliseconds.
         on_capacity: Called when there may be capacity for more requests.
         on_checked: Receives ``server`` and ``info`` after each health check.
@@ -70,6 +74,8 @@ class AsyncConnection(asyncio.BufferedProtocol):
     __slots__ = (
         "__weakref__",
         "_answered",
+        "_arrived",
+        "_batches",
         "_buffer",
         "_closed",
         "_deadline_timer",
@@ -85,6 +91,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         "_paused",
         "_pid",
         "_reader",
+        "_restarted",
         "_sent",
         "_sequential",
         "_socket",
@@ -94,12 +101,14 @@ class AsyncConnection(asyncio.BufferedProtocol):
         "_writes",
         "descriptor",
         "info",
+        "is_bulk",
         "lost",
         "offset_ms",
         "on_capacity",
         "on_checked",
         "open",
         "pending_bytes",
+        "receiving_until",
         "retired",
         "server",
         "waiting",
@@ -122,6 +131,11 @@ class AsyncConnection(asyncio.BufferedProtocol):
         self._writes: deque[tuple[int, float, int]] = deque()
         self._sent = 0
         self._answered = 0
+        self._arrived = 0  # The bytes of the reply that is incomplete.
+        self._batches: deque[range] = deque()  # The sequence numbers of each batch, from 0.
+        self._restarted = range(0)  # The requests whose deadline is ``receiving_until``.
+        self.receiving_until = 0.0
+        self.is_bulk = False
         self._health_requests = 0
         self._last_read = clock()
         self._flush_scheduled = False
@@ -191,6 +205,13 @@ class AsyncConnection(asyncio.BufferedProtocol):
             self._joinable[packed] = self.waiting[-1]
         return future
 
+    def note_batch(self, size: int) -> None:
+        """Record that one caller waits for all of the last ``size`` requests."""
+        batches, end = self._batches, self._answered + len(self.waiting)
+        while batches and batches[0].stop <= self._answered:
+            batches.popleft()
+        batches.append(range(end - size, end))
+
     def _scheduled_flush(self) -> None:
         self._flush_scheduled = False
         if self._unwritten:
@@ -229,10 +250,12 @@ class AsyncConnection(asyncio.BufferedProtocol):
         if self.lost:
             return
         self._last_read = clock()
+        self._arrived += nbytes
         next_reply, waiting = self._reader.gets, self.waiting
         try:
             self._reader.feed(self._buffer, 0, nbytes)
             while (reply := next_reply()) is not resp.NOTHING:
+                self._arrived = 0
                 if type(reply) is resp.Push:
                     continue
                 callers = waiting.popleft()
@@ -255,6 +278,8 @@ class AsyncConnection(asyncio.BufferedProtocol):
         except BaseException:
             self.abort(_INTERRUPTED)
             raise
+        if self._arrived > resp.LARGE_REPLY_BYTES:
+            self._restart_deadline()
         while self._writes:
             last_request, _, size = self._writes[0]
             if last_request > self._answered:
@@ -275,12 +300,37 @@ class AsyncConnection(asyncio.BufferedProtocol):
 
     # Timeouts and health checks
 
+    def _restart_deadline(self) -> None:
+        first = self._answered
+        alone = range(first, self._sent if self.is_bulk else first + 1)
+        self._restarted = next((each for each in self._batches if first in each), alone)
+        self.receiving_until = monotonic() + self._options.timeout
+
+    def is_receiving(self, future: asyncio.Future[Any]) -> bool:
+        """Return whether a large reply has postponed a request's deadline to ``receiving_until``."""
+        restarted = islice(self.waiting, max(self._restarted.stop - self._answered, 0))
+        return self.receiving_until > monotonic() and any(future in each for each in restarted)
+
+    def _fail_overdue(self) -> float:
+        """Fail the requests that a large reply has held up for too long. Return the next deadline."""
+        now = monotonic()
+        end = max(last for last, deadline, _ in self._writes if deadline <= now)
+        start = max(self._restarted.stop - self._answered, 0)
+        for callers in islice(self.waiting, start, end - self._answered):
+            for future in callers:
+                if not future.done():
+                    future.set_exception(lost("a large reply to another request is still arriving"))
+        return min([self.receiving_until, *(at for _, at, _ in self._writes if at > now)])
+
     def _check_deadline(self) -> None:
         self._deadline_timer = None
         in_grace, self._in_grace = self._in_grace, False
         if self.lost or not self._writes:
             return
         _, deadline, _ = self._writes[0]
+        if deadline <= monotonic() < self.receiving_until:
+            deadline = self._fail_overdue()
+            in_grace = False
         delay = deadline - monotonic()
         if delay <= 0:
             if in_grace:

@@ -105,6 +105,7 @@ class AsyncServer(BaseServer, AsyncTransport):
             if max(map(len, requests), default=0) <= BULK_BYTES:
                 for index, packed in enumerate(requests):
                     futures[index] = connection.send(packed)
+                connection.note_batch(len(requests))
         return futures
 
     async def retry[T](
@@ -148,6 +149,7 @@ class AsyncServer(BaseServer, AsyncTransport):
             if reply is not _NOT_SENT:
                 return reply
             connection = await pool.acquire(deadline)
+        connection.is_bulk = connection is self._bulk_pool.connection and not self._sharing.active
         packed = self._encode(call, connection, source)
         if asking:
             connection.send(ASKING).add_done_callback(ignore_result)
@@ -202,11 +204,19 @@ class AsyncServer(BaseServer, AsyncTransport):
 
     def record_end(self, call: Call[Any], error: FencepostError, timed_out: bool) -> None:
         if timed_out and isinstance(error, OutcomeUnknown):
+            connections = filter(None, (pool.connection for pool in self._pools))
+            if any(each.receiving_until > monotonic() for each in connections):
+                return  # The call has waited behind a large reply, so the server is up.
             self.disconnect_if_idle()  # The other connection would cost a timeout too.
         super().record_end(call, error, timed_out)
 
     def _expire(self, connection: AsyncConnection, future: asyncio.Future[Any]) -> None:
-        if not future.done():
+        if future.done():
+            return
+        if connection.is_receiving(future):
+            delay = connection.receiving_until - monotonic()
+            connection.loop.call_later(delay, self._expire, connection, future)
+        else:
             reason = f"no answer within {self._call_timeout:g} s"
             future.set_exception(lost(reason))
             connection.withdraw(reason)

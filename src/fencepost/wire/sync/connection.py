@@ -35,7 +35,8 @@ _MAX_WAIT: Final = 86_400.0
 class Connection:
     """A blocking connection. Use ``open_connection`` to create one.
 
-    All deadlines are ``monotonic()`` times. Error replies are returned, not raised.
+    All deadlines are ``monotonic()`` times, which a large reply postpones while it keeps arriving.
+    Error replies are returned, not raised.
 
     Args:
         sock: A connected socket.
@@ -186,8 +187,8 @@ class Connection:
         if self._poll is not None:
             sock.setblocking(False)
 
-    def _read(self, deadline: float) -> None:
-        """Wait for data and feed it to the parser."""
+    def _read(self, deadline: float) -> int:
+        """Wait for data, feed it to the parser, and return its size."""
         if self._poll is None:
             self._sock.settimeout(_time_left(deadline))
         elif not self._poll.poll(_time_left(deadline) * 1000):
@@ -196,14 +197,17 @@ class Connection:
         if not size:
             raise ConnectionError(resp.CLOSED_BY_SERVER)
         self._reader.feed(self._buffer, 0, size)
+        return size
 
     def _read_replies(self, replies: list[Any], count: int, deadline: float) -> None:
         """Append ``count`` replies to ``replies``, which keeps those read before an error."""
         reader = self._reader
         took_several_reads = False
+        arrived = 0  # The bytes of the current reply.
         while True:
-            self._read(deadline)
+            arrived += self._read(deadline)
             while (reply := reader.gets()) is not resp.NOTHING:
+                arrived = 0
                 if type(reply) is not resp.Push:
                     replies.append(reply)
                     if len(replies) == count:
@@ -214,7 +218,9 @@ class Connection:
                             self._reader = resp.make_reader()
                         self.used = monotonic()
                         return
-            if monotonic() >= deadline:
+            if arrived > resp.LARGE_REPLY_BYTES:
+                deadline = max(deadline, monotonic() + self._call_timeout)
+            elif monotonic() >= deadline:
                 raise TimeoutError
             took_several_reads = True
 
