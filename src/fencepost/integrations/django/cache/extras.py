@@ -155,14 +155,19 @@ class ExtraMethods(CacheBase):
         for transaction in atomic.of_caller(io):
             by_server = transaction.attached(_deleted_by_server)
             if self._io not in by_server:  # One call revokes all the names.
-                by_server[self._io] = _Deleted({}, {})
+                by_server[self._io] = _Deleted({}, {}, io.token())
                 transaction.after_end(partial(self._revoke_loads, by_server[self._io]))
             by_server[self._io].names.update(dict.fromkeys(names))
             by_server[self._io].globs.update(globs or {})
 
+    def _owners(self, io: Port) -> str:
+        """Return the tokens of the caller's transactions, whose ends leave what it sets."""
+        by_server = (each.attached(_deleted_by_server) for each in atomic.of_caller(io))
+        return " ".join(deleted.token for each in by_server for deleted in each.values())
+
     def _revoke_loads(self, deleted: _Deleted) -> None:
         if names := [*deleted.names]:
-            self._revoke(Effect(deleted=names), protocol.delete, names, True)
+            self._revoke(Effect(deleted=names), protocol.delete, names, deleted.token)
         for glob, size in deleted.globs.items():
             self._revoke(Effect(pattern=glob), protocol.delete_matching, glob, size, True)
 
@@ -213,6 +218,7 @@ class _Deleted(NamedTuple):
 
     names: dict[str, None]
     globs: dict[str, int | None]
+    token: str
 
 
 def _deleted_by_server(_transaction: object) -> dict[Port, _Deleted]:

@@ -8,7 +8,7 @@ Each entry here is therefore one plain Redis string. It contains either a value 
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Any, Final, Literal, TypeAlias
 
 from fencepost._core.iterables import batches
@@ -25,9 +25,9 @@ from fencepost.port import Call, Port, command, script
 Expiry: TypeAlias = int | Literal["never"]
 """A TTL in milliseconds. With 0, the entry expires at once."""
 
-CLAIM, SWAP, INCREMENT, EXPIRE, REMOVE, INSPECT = (
+CLAIM, SWAP, INCREMENT, EXPIRE, REMOVE, INSPECT, FILL = (
     script((pkgutil.get_data(__package__, f"lua/{name}.lua") or b"").decode())
-    for name in ("claim", "swap", "increment", "expire", "remove", "inspect")
+    for name in ("claim", "swap", "increment", "expire", "remove", "inspect", "fill")
 )
 RECORD_PATTERN: Final = load_script(__package__, "record_pattern", int, "fencepost.cache")
 MISSING: Final = object()
@@ -74,22 +74,36 @@ async def send(io: Port, name: str, *args: Any) -> Any:
 
 
 async def set_many(
-    io: Port, values: Mapping[str, Any], expiry: Expiry, compressor: Any = None
+    io: Port,
+    values: Mapping[str, Any],
+    expiry: Expiry,
+    compressor: Any = None,
+    loaded: Collection[str] = (),
+    owners: str = "",
 ) -> bool:
-    """Store values and return True. Nothing is written if one of them cannot be pickled."""
+    """Store values and return True. Nothing is written if one of them cannot be pickled.
+
+    A transaction that has deleted one of the ``loaded`` keys deletes it again at its end, unless
+    ``owners`` contains its token.
+    """
     if expiry == 0:
         await delete(io, list(values))
         return True
     ttl = () if expiry == "never" else ("PX", expiry)
-    calls = [
-        command("SET", key, serializer.dumps(key, values[key], compressor), *ttl) for key in values
-    ]
-    if expiry != "never" and expiry < REMEMBER_MS:  # The value may expire before an older load.
-        records = [changes.of_entry(key) for key in values]
-        await run_all(io, [*calls, *map(_record_change, records)])
-        note_changes(records)
-    else:
-        await run_all(io, calls)
+    is_brief = expiry != "never" and expiry < REMEMBER_MS  # It may expire before an older load.
+    calls, records = [], []
+    for key, value in values.items():
+        data = serializer.dumps(key, value, compressor)
+        if key in loaded:
+            arguments = (data, expiry, owners, REMEMBER_MS if is_brief else 0)
+            calls.append(FILL((key, changes.of_entry(key)), arguments))
+        else:
+            calls.append(command("SET", key, data, *ttl))
+            if is_brief:
+                records.append(_record_change(changes.of_entry(key)))
+    await run_all(io, calls + records)
+    if is_brief:
+        note_changes(map(changes.of_entry, values))
     return True
 
 
@@ -139,10 +153,11 @@ async def time_to_live(io: Port, key: str, unit_ms: int = 1000) -> int | None:
     return None if ttl_ms == -1 else max(round(ttl_ms / unit_ms), 0)
 
 
-async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> int:
+async def delete(io: Port, keys: Sequence[str], only_loaded: bool | str = False) -> int:
     """Delete values and markers, and return the number of values.
 
     With ``only_loaded``, a value is deleted only if a load published it since the last deletion.
+    If it is a transaction's token, that includes the ``loaded`` values of other callers' ``set_many``.
     One script deletes many keys, so that none is built again from the old value of another.
     """
     try:
@@ -159,7 +174,7 @@ async def delete(io: Port, keys: Sequence[str], only_loaded: bool = False) -> in
                 await io.all([_remove(key, only_loaded=only_loaded) for key in keys], True)
         raise
     if len(calls) > 1:  # Revoke what was loaded between two scripts.
-        await run_all(io, [_remove(key, only_loaded=True) for key in keys])
+        await run_all(io, [_remove(key, only_loaded=only_loaded or True) for key in keys])
     note_changes(map(changes.of_entry, keys))
     return deleted
 
@@ -213,9 +228,13 @@ async def mirror(
                 return
 
 
-def _remove(*keys: str, remember_ms: int = REMEMBER_MS, only_loaded: bool = False) -> Call[Any]:
+def _remove(
+    *keys: str, remember_ms: int = REMEMBER_MS, only_loaded: bool | str = False
+) -> Call[Any]:
     names = tuple(name for key in keys for name in (key, changes.of_entry(key)))
-    return REMOVE(names, (remember_ms, int(only_loaded)))
+    return REMOVE(
+        names, (remember_ms, only_loaded if isinstance(only_loaded, str) else int(only_loaded))
+    )
 
 
 def _record_change(record: str) -> Call[Any]:
