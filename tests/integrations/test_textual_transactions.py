@@ -1,0 +1,103 @@
+"""A transaction that SQL text begins in autocommit mode counts like any other."""
+
+import contextvars
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from fencepost import AsyncClient
+from fencepost._transactions import sqlalchemy as adapter
+from fencepost._transactions.statements import boundary_of
+
+PRICE = sa.text("SELECT price FROM lamp")
+CHANGE = sa.text("UPDATE lamp SET price = 59")
+
+
+def create_shop(url):
+    engine = sa.create_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
+    with engine.connect() as connection:
+        connection.execute(sa.text("CREATE TABLE lamp AS SELECT 49 AS price"))
+    return engine
+
+
+def prices_after(user, cache, end):
+    """Return what the cache gives for a key that the transaction loads, and for one that a visitor does."""
+    user.execute(sa.text("BEGIN"))
+    user.execute(CHANGE)
+    cache.get("own", lambda: user.scalar(PRICE))
+    cache.invalidate("visited")
+    contextvars.Context().run(cache.get, "visited", lambda: 49)
+    user.execute(sa.text(end))
+    return [cache.get(key, lambda: user.scalar(PRICE)) for key in ("own", "visited")]
+
+
+@pytest.mark.parametrize("kind", [sa.Connection, Session])
+@pytest.mark.parametrize(("end", "price"), [("COMMIT", 59), ("rollback;", 49)])
+def test_cache_agrees_with_the_outcome(client, database_url, kind, end, price):
+    cache = client.cache("prices")
+    with kind(create_shop(database_url)) as user:
+        assert prices_after(user, cache, end) == [price, price]
+        assert cache.peek("own").value == price
+
+
+def test_control_that_overlooks_the_text(client, postgres_url, monkeypatch):
+    monkeypatch.setattr(adapter, "boundary_of", lambda _: None)
+    monkeypatch.setattr(adapter, "_reports_transaction", lambda _: False)
+    with create_shop(postgres_url).connect() as user:
+        assert prices_after(user, client.cache("prices"), "ROLLBACK")[0] == 59
+
+
+def test_transaction_that_the_driver_begins_is_seen(client, postgres_url):
+    cache = client.cache("prices")
+    with create_shop(postgres_url).connect() as user:
+        with user.connection.driver_connection.transaction(force_rollback=True):
+            user.execute(CHANGE)
+            assert cache.get("own", lambda: user.scalar(PRICE)) == 59
+        assert cache.peek("own") is None
+
+
+@pytest.mark.anyio
+async def test_async_commit_repeats_the_invalidation(server_url, namespace, client, postgres_url):
+    url = create_shop(postgres_url).url.set(drivername="postgresql+asyncpg")
+    engine = create_async_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
+    async with (
+        AsyncClient.from_url(server_url, namespace=namespace) as own,
+        AsyncSession(engine) as user,
+    ):
+        await user.execute(sa.text("BEGIN"))
+        await user.execute(CHANGE)
+        await own.cache("prices").invalidate("lamp")
+        contextvars.Context().run(client.cache("prices").get, "lamp", lambda: 49)
+        await user.execute(sa.text("COMMIT"))
+        assert client.cache("prices").peek("lamp") is None
+
+
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "READ COMMITTED"])
+def test_mysql_connector_gets_no_query(client, mariadb_url, level):
+    url = create_shop(mariadb_url).url.set(drivername="mysql+mysqlconnector")
+    selects = sa.text("SHOW SESSION STATUS LIKE 'Com_select'")
+    with sa.create_engine(url, isolation_level=level, poolclass=sa.NullPool).connect() as user:
+        user.execute(CHANGE)
+        before = user.execute(selects).one()
+        client.cache("prices").invalidate("lamp")
+        assert adapter.autocommits(user) == (level == "AUTOCOMMIT")
+        assert user.execute(selects).one() == before
+
+
+@pytest.mark.parametrize(
+    ("sql", "boundary"),
+    [
+        ("start transaction read write", (None, True)),
+        ("/* import */ BEGIN IMMEDIATE; UPDATE lamp SET name = ';COMMIT'", (None, True)),
+        ("UPDATE lamp SET price = 1; COMMIT", (True, False)),
+        ("ROLLBACK AND CHAIN", (False, True)),
+        ("ROLLBACK TO SAVEPOINT a", None),
+        ("BEGIN NOT ATOMIC SELECT 1", None),
+        ("CREATE TRIGGER t AFTER INSERT ON lamp BEGIN SELECT 1; END", None),
+        ("DO $$ BEGIN PERFORM 1; END; $$", None),
+    ],
+)
+def test_boundary(sql, boundary):
+    assert boundary_of(sql) == boundary
