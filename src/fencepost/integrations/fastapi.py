@@ -115,6 +115,8 @@ def _start_order(manager: object) -> tuple[bool, bool]:
 
 
 async def _enter(stack: AsyncExitStack, manager: object) -> object:
+    if isinstance(manager, Client | AsyncClient):  # A lost invalidation must not fail the shutdown.
+        manager = manager.lifespan()
     if isinstance(manager, AbstractAsyncContextManager):
         return await stack.enter_async_context(manager)
     if isinstance(manager, AbstractContextManager):

@@ -112,6 +112,7 @@ class Health(Service, forks.PerProcess):
 
     Attributes:
         failing: Whether a server is down or an invalidation is owed. A hit tests only this.
+        loss: Describes the last invalidation that was lost since the client was opened, if any.
         outages: The servers that are down, by endpoint.
         peers: The pools that carry the client's requests.
         trust: Which cache entries may have missed an invalidation.
@@ -133,6 +134,7 @@ class Health(Service, forks.PerProcess):
     def _init_process_state(self) -> None:
         self._lock = threading.RLock()
         self.failing = False
+        self.loss = ""
         self._rounds = 0
         self._inline_step_due = 0.0
         self.outages.clear()  # The transports hold this dict.
@@ -237,6 +239,12 @@ class Health(Service, forks.PerProcess):
         if new or not self._thread.running:
             self._start()  # If that fails, reads of these keys stay blocked until the next attempt.
 
+    def lose(self, owed: Owed, reason: object) -> None:
+        """Report that an invalidation will never be applied."""
+        message = "%s may serve stale entries until they expire; an invalidation was lost: %s"
+        owed.log.error(message, owed.subject, reason)
+        self.loss = message % (owed.subject, reason)
+
     @contextlib.contextmanager
     def if_interrupted(
         self, owe: Callable[[FencepostError], None], *, after: float = 0.0, scans: bool = False
@@ -312,7 +320,7 @@ class Health(Service, forks.PerProcess):
                 self._recover(client, deadline)
         for owed in self._owed.copy():
             if owed.by_server:
-                owed.log_loss("the client was closed")
+                self.lose(owed, "the client was closed")
         self.reset()
 
     def reset(self) -> None:
@@ -389,7 +397,7 @@ class Health(Service, forks.PerProcess):
         for owed in self._owed.copy():
             for server in owed.by_server.copy():
                 if not (down if server is None else server in down):
-                    owed.apply(io, server)
+                    owed.apply(io, server, self.lose)
                     if server in owed.by_server and monotonic() > deadline:
                         return
             with self._lock:

@@ -106,7 +106,7 @@ class Owed(PerProcess):
                 message = "%s: too many changes have failed, so some keys may keep an old value"
                 self.log.warning(message, self.subject)
 
-    def apply(self, io: Port, server: object) -> None:
+    def apply(self, io: Port, server: object, lose: Callable[[Owed, object], None]) -> None:
         """Apply the entries that a server has now, until one attempt fails."""
         waiting = iter(self.by_server.get(server, {}).copy().items())
         while batch := dict(islice(waiting, _BATCH)):
@@ -115,7 +115,7 @@ class Owed(PerProcess):
             except Exception as error:
                 if isinstance(error, FencepostError) and not isinstance(error, Refused):
                     return
-                self.log_loss(error)  # Another attempt would fail in the same way.
+                lose(self, error)  # Another attempt would fail in the same way.
             with self._lock:
                 group = self.by_server.get(server, {})
                 for entry, sent in batch.items():
@@ -144,8 +144,3 @@ class Owed(PerProcess):
         if self._announced:
             self._announced = False
             self.log.info("%s: the retried invalidations have been applied", self.subject)
-
-    def log_loss(self, reason: object) -> None:
-        """Report that an invalidation will never be applied."""
-        message = "%s may serve stale entries until they expire; an invalidation was lost: %s"
-        self.log.error(message, self.subject, reason)

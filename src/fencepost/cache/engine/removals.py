@@ -83,7 +83,7 @@ class Removals[T](CacheBase[T]):
             with deferrable(), self._health.if_interrupted(owe):
                 yield
         except (ClientClosed, Refused) as error:
-            self._owed.log_loss(error)
+            self._health.lose(self._owed, error)
         except FencepostError as error:
             owe(error)
 
