@@ -95,7 +95,7 @@ class Key:
         )
 
     def expire_as_tag(self) -> Any:
-        return self.run(self.scripts.expire_tag((self.keys.entry, self.keys.meta), (REMEMBER,)))
+        return self.run(self.scripts.expire_tag((self.keys.entry, self.keys.meta), (REMEMBER, "")))
 
     # -- stored state
 
@@ -617,4 +617,5 @@ def test_every_script_is_covered() -> None:
         *("touch", "discard", "stamp", "write_begin", "write_end"),
         *("expire_tag", "record_clear", "unchanged_for", "block", "clock", "join"),
         *("announce_clear", "clear_ahead"),  # See engine/test_nested_clear.py.
+        "retag",  # See explored/test_own_values.py.
     }

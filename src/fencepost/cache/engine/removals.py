@@ -1,7 +1,7 @@
 """Removes entries from the server and from the state of this process, now or after an outage."""
 
 import contextlib
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from functools import partial
 from typing import assert_never
 
@@ -91,14 +91,25 @@ class Removals[T](CacheBase[T]):
         async with self._grouped(io, entries):
             await self._remove(io, entries)
 
-    async def _remove(self, io: Port, entries: Targets, soft: Collection[Target] = ()) -> None:
+    async def _remove(
+        self,
+        io: Port,
+        entries: Targets,
+        soft: Collection[Target] = (),
+        spared: Mapping[str, str] = frozendict(),
+        receipt: str = "",
+    ) -> None:
+        """Invalidate entries. ``waiting.Invalidation`` describes the other arguments."""
         ctx = self._context
+        sparing = []
         by_hardness: dict[bool, dict[str, int | None]] = {}
         tags = []
         lifetimes: dict[str, float] = {}
         with IndependentSteps() as steps:
             for entry, number in entries.items():
-                if isinstance(entry, str):
+                if isinstance(entry, str) and number is None and (token := spared.get(entry)):
+                    sparing.append(write.invalidation(io, ctx, ctx.keys(entry), spared=token))
+                elif isinstance(entry, str):
                     by_hardness.setdefault(entry not in soft, {})[entry] = number
                 elif isinstance(entry, Tag):
                     tags.append(entry.name)
@@ -107,18 +118,21 @@ class Removals[T](CacheBase[T]):
                     lifetimes[entry.key] = Touch.seconds_left(number)
                 elif isinstance(entry, Clear):
                     with steps.step():
-                        await clear(io, ctx, entry.scope)
+                        await clear(io, ctx, entry.scope, spared)
                 else:
                     assert_never(entry)
             for hard, keys in by_hardness.items():
                 with steps.step():  # A retried soft invalidation is a hard one.
                     await write.invalidate(io, ctx, keys, hard=hard, per_script=self._per_script)
+            if sparing:
+                with steps.step():
+                    await io.all(sparing)
             if lifetimes:
                 with steps.step():
                     await write.limit_lifetimes(io, ctx, lifetimes)
             if tags:
                 with steps.step():
-                    await write.invalidate_tags(io, ctx, tuple(tags))
+                    await write.invalidate_tags(io, ctx, tuple(tags), receipt)
         await self._check_shards_if_reachable(io)
 
     def _after_removal(self, entries: Targets) -> None:

@@ -4,7 +4,8 @@ Until that end, other callers can load the old rows and cache them again, so the
 must not read those entries. A revision waits for the commit, because the server could not take it back.
 
 The transaction may ``set()`` a key after its invalidation, such as a new one-time code. No load can
-have replaced that value while it has its token, so the repeat spares it.
+have replaced that value while it has its token, so the repeat spares it. The repeat of a tag ends the
+version that the value has, and then gives it the next one.
 """
 
 # ruff: noqa: SLF001 - The members are private because users' caches inherit them.
@@ -18,6 +19,7 @@ from collections.abc import (
     AsyncIterator,
     Callable,
     Collection,
+    Container,
     Coroutine,
     Iterable,
     Iterator,
@@ -32,11 +34,13 @@ from fencepost._core.aio import AsyncPort, running_loop
 from fencepost._core.iterables import grouped
 from fencepost._core.outage import deferrable
 from fencepost._core.port import Port, run_sync
+from fencepost._core.runners import Runner, runner
 from fencepost._transactions import Step, Transaction, around, of_others, run_on
 from fencepost._transactions.base import tick
 from fencepost.cache.engine.base import CacheBase, Clear, Tag, Target, Targets, keys_in, tags_in
 from fencepost.cache.engine.removals import Removals
 from fencepost.cache.protocol import write
+from fencepost.cache.protocol.context import new_token
 from fencepost.cache.scope import KeyScope, entry_key
 from fencepost.errors import FencepostError
 
@@ -75,9 +79,9 @@ def only_after(transaction: Transaction, cache: Removals[Any], entries: Targets)
 def spare(cache: Removals[Any], tokens: Mapping[str, str]) -> None:
     """Protect the values that the caller has just set from the repeats of its invalidations."""
     own, _ = around(cache._io, passed=False)
-    for kind, transactions in (_Waiting, own), (_IfPassed, own + of_others()):
-        for transaction in transactions:
-            transaction.attached(kind).spare(_original(cache), tokens)
+    for transaction in dict.fromkeys(own + of_others()):
+        for kind in _Waiting, _IfPassed:
+            transaction.attached(kind).spare(_original(cache), tokens, is_own=transaction in own)
 
 
 def adopt(cache: CacheBase[Any], key: str, token: str) -> None:
@@ -105,7 +109,8 @@ class _Waiting:
         self._transaction = transaction
         self._by_cache: dict[Removals[Any], Invalidation] = {}
         self._revisions: list[tuple[Invalidation, Targets, list[Step]]] = []
-        self._sets: dict[Removals[Any], dict[Target, tuple[str, Step | None]]] = {}
+        self._sets: dict[Removals[Any], dict[Any, tuple[str, Step | None]]] = {}
+        self._callers: set[Runner] = set()  # A request's background tasks have its runner.
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def add(self, cache: Removals[Any], entries: Targets, hard: bool, steps: list[Step]) -> None:
@@ -120,6 +125,8 @@ class _Waiting:
             own.soft.update(each for each in entries if each not in own.entries)
         own.entries.update(dict.fromkeys(entries))
         own.scopes.update(each.scope for each in entries if isinstance(each, Clear))
+        own.has_groups |= not all(isinstance(each, str) for each in entries)
+        self._callers.add(runner())
         if sets := self._sets.get(cache):
             for each in entries:
                 sets.pop(each, None)
@@ -131,29 +138,27 @@ class _Waiting:
             pending.add(weakref.ref(self, pending.discard))
             self._transaction.after_end(self._end)
 
-    def spare(self, cache: Removals[Any], tokens: Mapping[str, str]) -> None:
-        if (own := self._by_cache.get(cache)) is not None:
-            own.tokens.update((key, (token, tick())) for key, token in tokens.items())
-            sets = self._sets.setdefault(cache, {})
-            for key in filter(own.entries.__contains__, tokens):
-                sets[key] = tokens[key], self._step_of_set()
+    def spare(self, cache: Removals[Any], tokens: Mapping[str, str], *, is_own: bool) -> None:
+        own = self._by_cache.get(cache)
+        if own is not None and (is_own or runner() in self._callers):
+            # A rollback makes a value wrong that is set after a write.
+            step = self._transaction.step() if self._transaction.has_written else None
+            self._keep(own, tokens, tokens if own.has_groups else own.entries, step)
+
+    def _keep(
+        self, own: Invalidation, tokens: Mapping[str, str], keys: Container[Any], step: Step | None
+    ) -> None:
+        own.tokens.update((key, (token, tick())) for key, token in tokens.items())
+        sets = self._sets.setdefault(own.cache, {})
+        sets.update((key, (token, step)) for key, token in tokens.items() if key in keys)
 
     def _may_change_rows(self) -> bool:
         return self._transaction.has_written or self._transaction.is_marked
 
-    def _step_of_set(self) -> Step | None:
-        """Return the step whose rollback would make a value wrong that is set now."""
-        return self._transaction.step() if self._transaction.has_written else None
-
     def _end(self) -> None:
         for cache, sets in self._sets.items():
             own = self._by_cache[cache]
-            keys = keys_in(own.entries)
-            # A tag or a clear() can spare nothing, and rows that were only read need no repeat.
-            if not (self._transaction.last_write or self._transaction.is_marked):
-                own.entries = dict.fromkeys(keys)
-            for key in filter(sets.__contains__, keys):
-                token, step = sets[key]
+            for key, (token, step) in sets.items():
                 if key not in own.declared and (step is None or step.is_committed):
                     own.spared[key] = token
         for own, entries, steps in self._revisions:
@@ -175,8 +180,10 @@ class _IfPassed(_Waiting):
         super().__init__(transaction)
         self._began = tick()
 
-    def _step_of_set(self) -> None:
-        return None
+    def spare(self, cache: Removals[Any], tokens: Mapping[str, str], *, is_own: bool) -> None:
+        super().spare(cache, tokens, is_own=is_own)
+        if (own := self._by_cache.get(cache)) is not None:
+            self._keep(own, tokens, own.entries, None)
 
     def _end(self) -> None:
         if self._transaction.last_write and self._transaction.last_claim > self._began:
@@ -192,11 +199,13 @@ class Invalidation:
 
     Attributes:
         soft: The keys among the entries that only become stale.
-        spared: The keys among the entries that stay if they still have these tokens.
+        spared: The keys that stay if they still have these tokens.
         scopes: The scopes of the clears among the entries.
         declared: The entries of ``invalidate_on_commit()``, each with the ``tick()`` of its last call.
         tokens: The token of each value that the transaction has stored itself, and its ``tick()``.
         block_name: The name of its block on the server, once it has one.
+        has_groups: Whether a tag or a clear is among the entries.
+        receipt: The token under which the server notes the tag versions that it ends.
     """
 
     cache: Removals[Any]
@@ -208,6 +217,8 @@ class Invalidation:
     declared: dict[object, int] = field(default_factory=dict)
     tokens: dict[str, tuple[str, int]] = field(default_factory=dict)
     block_name: str = ""
+    has_groups: bool = False
+    receipt: str = ""
 
     def covers(self, key: str, tags: Collection[str], token: str = "") -> bool:
         """Return whether it concerns an entry, which the transaction has not stored itself."""
@@ -222,7 +233,8 @@ class Invalidation:
     def needs_block(self) -> bool:
         """Return whether one of its entries could be built from another. One tag can cover both."""
         keys, tags = self._held()
-        return bool(tags) or (len(keys) > 1 and self.cache._per_script == 1)
+        takes_several_scripts = self.cache._per_script == 1 or bool(self.spared)
+        return bool(tags) or (len(keys) > 1 and takes_several_scripts)
 
     async def block(self) -> None:
         """Keep loads from storing its keys and tags."""
@@ -237,9 +249,8 @@ class Invalidation:
         cache, entries = self.cache, self.entries
         try:
             with cache._now_or_later(entries):
-                kept = await write.unchanged(self.io, cache._context, self.spared)
-                rest = {k: n for k, n in entries.items() if k not in kept or n is not None}
-                await cache._remove(self.io, rest, self.soft)
+                self.receipt = new_token(self.io) if self.spared else ""
+                await cache._remove(self.io, entries, self.soft, self.spared, self.receipt)
         finally:
             cache._after_removal(entries)
 
@@ -251,6 +262,13 @@ class Invalidation:
                 await write.unblock(
                     self.io, cache._context, *self._held(), self.block_name, cache._per_script
                 )
+
+    async def retag(self) -> None:
+        """Give the spared values the next versions of its tags, which a block would prevent."""
+        tags = {tag for tag in tags_in(self.entries) if Tag(tag) not in self.declared}
+        if self.receipt and tags:
+            with contextlib.suppress(FencepostError), deferrable():  # The values are then misses.
+                await write.retag(self.io, self.cache._context, self.spared, tags, self.receipt)
 
     def _held(self) -> tuple[list[str], list[str]]:
         """Return the keys and tags to block."""
@@ -310,6 +328,6 @@ async def _stages(group: Collection[Invalidation]) -> AsyncIterator[tuple[_Stage
                 cache, entries = each.cache, each.entries
                 stack.enter_context(cache._health.if_interrupted(partial(cache._owe, entries)))
                 await stack.enter_async_context(cache._hedged(each.io, entries))
-            yield Invalidation.block, Invalidation.send, Invalidation.unblock
+            yield Invalidation.block, Invalidation.send, Invalidation.unblock, Invalidation.retag
     else:
         yield (Invalidation.send,)
