@@ -101,4 +101,4 @@ def _wrap_run_sync() -> None:
         watching.set(watches)
         return result
 
-    to_thread.run_sync = for_caller
+    to_thread.run_sync = for_caller  # type: ignore[assignment]
