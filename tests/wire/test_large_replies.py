@@ -78,9 +78,15 @@ def feed_slowly(now, connection, parts):
 
 
 @pytest.mark.anyio
-async def test_async_batch_waits_for_its_large_reply_and_a_lock_does_not(now, connection):
-    value, tag = connection.send(resp.PING), connection.send(resp.PING)
-    connection.note_batch(2)
+@pytest.mark.parametrize("is_retried", [False, True])
+async def test_async_batch_waits_for_its_large_reply_and_a_lock_does_not(
+    now, connection, is_retried
+):
+    value = connection.send(resp.PING)
+    if is_retried:
+        connection.note_batch(1, TIMEOUT)
+    tag = connection.send(resp.PING)
+    connection.note_batch(*((1, TIMEOUT) if is_retried else (2,)))
     lock = connection.send(resp.PING)
     feed_slowly(now, connection, LARGE[:2])
     assert isinstance(lock.exception(), OutcomeUnknown)

@@ -5,6 +5,7 @@ Each ``describe_`` function returns data for its ``build_`` function, or raises 
 
 from __future__ import annotations
 
+import builtins
 import collections
 import contextlib
 import copy
@@ -62,7 +63,7 @@ def _gives_constant(factory: Any) -> bool:
 
 def _is_literal(code: CodeType, function: FunctionType) -> bool:
     """Return whether code has no input, and names nothing but the standard types."""
-    names = collections.ChainMap(function.__globals__, function.__builtins__)
+    names = collections.ChainMap(function.__globals__, vars(builtins))
     inner = [each for each in code.co_consts if type(each) is CodeType]
     return (
         not (code.co_freevars or code.co_varnames or inspect.isgeneratorfunction(function))

@@ -75,6 +75,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         "__weakref__",
         "_answered",
         "_arrived",
+        "_batch_deadline",
         "_batches",
         "_buffer",
         "_closed",
@@ -133,6 +134,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         self._answered = 0
         self._arrived = 0  # The bytes of the reply that is incomplete.
         self._batches: deque[range] = deque()  # The sequence numbers of each batch, from 0.
+        self._batch_deadline: float | None = None
         self._restarted = range(0)  # The requests whose deadline is ``receiving_until``.
         self.receiving_until = 0.0
         self.is_bulk = False
@@ -205,9 +207,15 @@ class AsyncConnection(asyncio.BufferedProtocol):
             self._joinable[packed] = self.waiting[-1]
         return future
 
-    def note_batch(self, size: int) -> None:
-        """Record that one caller waits for all of the last ``size`` requests."""
+    def note_batch(self, size: int, deadline: float | None = None) -> None:
+        """Record that one caller waits for all of the last ``size`` requests.
+
+        The calls of a batch that are retried one by one have the same ``deadline``.
+        """
         batches, end = self._batches, self._answered + len(self.waiting)
+        if deadline is not None and deadline == self._batch_deadline and batches:
+            size = end - batches.pop().start
+        self._batch_deadline = deadline
         while batches and batches[0].stop <= self._answered:
             batches.popleft()
         batches.append(range(end - size, end))

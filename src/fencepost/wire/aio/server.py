@@ -154,6 +154,7 @@ class AsyncServer(BaseServer, AsyncTransport):
         if asking:
             connection.send(ASKING).add_done_callback(ignore_result)
         future = connection.send(packed)
+        connection.note_batch(1, deadline)
         # The loop keeps a cancelled timer. The caller's context can hold a request and its thread.
         timer = asyncio.get_running_loop().call_later(
             deadline - monotonic(), self._expire, connection, future, context=Context()
