@@ -13,7 +13,7 @@ import functools
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cached_property, partialmethod
+from functools import cached_property, partial, partialmethod
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -38,15 +38,17 @@ from fencepost.port import command, run_sync
 _READS: Final = (
     "get_many", "has_key", "ttl", "pttl", "keys", "iter_keys", "scard", "smembers", "sismember",
     "smismember", "srandmember", "sscan", "sscan_iter", "sdiff", "sinter", "sunion", "hlen", "hkeys",
-    "hexists",
+    "hexists", "zcard", "zcount", "zrange", "zrangebyscore", "zrank", "zrevrange", "zrevrangebyscore",
+    "zscore",
 )  # fmt: skip
 _WRITES: Final = (
     "set_many", "touch", "delete", "delete_many", "delete_pattern", "expire", "pexpire", "expire_at",
     "pexpire_at", "persist", "sadd", "srem", "smove", "sdiffstore", "sinterstore", "sunionstore",
-    "hset", "hdel",
+    "hset", "hdel", "zadd", "zincrby", "zrem", "zremrangebyscore",
 )  # fmt: skip
 _INFO_FIELD: Final = re.compile(rb"^(\w+):(\d+)", re.MULTILINE)
 _OVERHEAD: Final = 100  # Bytes per entry for the signature and the longer key.
+_COPY_ROUNDS: Final = 3
 _USABLE_SHARE: Final = 0.9  # The rest of maxmemory is left for the site's own writes.
 
 _DURABLE: Final = re.compile(r"\{[^:{}]+:(likes|jobs|cache):")
@@ -235,6 +237,17 @@ class TransitionCache(BaseCache):
             second.srem(key, *members, version=version)
         return next(iter(members), None) if count is None else members
 
+    def _pop_sorted(
+        self, name: str, /, key: Any, count: int | None = None, version: int | None = None
+    ) -> Any:
+        first, second = (self.new, self.old) if self.switched() else (self.old, self.new)
+        if pairs := getattr(first, name)(key, 1 if count is None else count, version):
+            second.zrem(key, *(member for member, _ in pairs), version=version)
+        return next(iter(pairs), None) if count is None else pairs
+
+    zpopmin = partialmethod(_pop_sorted, "zpopmin")
+    zpopmax = partialmethod(_pop_sorted, "zpopmax")
+
     def clear(self) -> None:
         """Delete the entries of both caches, without flushing a database that they share."""
         self.source.clear()
@@ -274,7 +287,7 @@ class TransitionCache(BaseCache):
 
     def _copy_any(self, key: str, version: Any) -> None:
         kind, name = self.source.kind(key, version), self.new._key(key, version)
-        if kind != "string" or self.new._command(b"", "TYPE", name) in (b"set", b"hash"):
+        if kind != "string" or self.new._command(b"", "TYPE", name) in (b"set", b"hash", b"zset"):
             self.new.delete(key, version)
         if kind == "string":
             self._copy(key, version)
@@ -285,6 +298,14 @@ class TransitionCache(BaseCache):
             self.new.srem(
                 key, *(members - self.old.smembers(key, version=version)), version=version
             )
+        elif kind == "zset":
+            read = partial(self.old.zrange, key, 0, -1, withscores=True, version=version)
+            for _ in range(_COPY_ROUNDS):  # The site may change a score during the copy.
+                self.new.delete(key, version)
+                for page in batches(pairs := read(), 1000):
+                    self.new._count("ZADD", name, self.new._scored_members(name, page))
+                if read() == pairs:
+                    break
         elif kind == "hash":
             self.new.hset(key, mapping=self.source.fields(key, version), version=version)
         else:
