@@ -9,7 +9,6 @@ import socketserver
 import sys
 import threading
 from datetime import UTC, datetime
-from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import django
@@ -17,7 +16,6 @@ import pytest
 
 from support import preloaded
 
-RECIPES = Path(__file__).parents[4] / "docs/recipes.md"
 FRAMEWORK = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 SETTINGS = """
 import django
@@ -25,12 +23,15 @@ SECRET_KEY = "first"
 TIME_ZONE = "Asia/Tokyo"
 INSTALLED_APPS = ["blog", "fencepost.integrations.django"] + ["django_tasks"] * (django.VERSION < (6, 0))
 TASKS = {"default": {"BACKEND": "fencepost.integrations.django.tasks.FencepostBackend"}}
+TASKS["default"]["OPTIONS"] = {"max_body": 16 * 2**20}
+EMAIL_BACKEND = "fencepost.integrations.django.mail.QueuedBackend"
 EMAIL_HOST = "127.0.0.1"
 ROOT_URLCONF = "blog.views"
 """
-TASKS = """
+TASKS = f"""
 from datetime import timedelta
-from fencepost.integrations.django.tasks import every
+from {FRAMEWORK} import task
+from fencepost.integrations.django.tasks import every, task_options
 
 @every(timedelta(hours=14))
 @task
@@ -102,15 +103,11 @@ def smtp():
 
 @pytest.fixture
 def manage(tmp_path, server_url, namespace, smtp):
-    section = RECIPES.read_text("utf-8").partition("### Send mail through a task")[2]
-    tasks, settings = re.findall(r"```py\n(.*?)```", section, re.DOTALL)[:2]
     config = {"LOCATION": server_url, "OPTIONS": {"namespace": namespace}}
-    settings += f"FENCEPOST = {config!r}\nEMAIL_PORT = {smtp.server_address[1]}"
+    settings = f"FENCEPOST = {config!r}\nEMAIL_PORT = {smtp.server_address[1]}"
     (tmp_path / "conf.py").write_text(SETTINGS + settings)
     (tmp_path / "blog").mkdir()
-    (tmp_path / "blog/tasks.py").write_text(
-        tasks.replace("django.tasks import task ", f"{FRAMEWORK} import task ") + TASKS
-    )
+    (tmp_path / "blog/tasks.py").write_text(TASKS)
     (tmp_path / "blog/views.py").write_text(URLS)
     env = {**os.environ, "DJANGO_SETTINGS_MODULE": "conf", "FENCEPOST_NAMESPACE": "production"}
 
@@ -130,14 +127,12 @@ def test_site_needs_neither_celery_nor_beat(manage, smtp):
     assert not smtp.mails
     output = manage("fencepost_worker", "--burst", "--verbosity", "2")
 
-    paths = [f"blog.tasks.{name}" for name in ("deliver", "fetch", "refresh")] + [
-        "blog.views.clean"
-    ]
+    paths = ["blog.tasks.fetch", "blog.tasks.refresh", "blog.views.clean"]
     assert f"working on default: {', '.join(paths)}\n" in output
     assert re.search(r"clean \(0 3 \* \* \* Asia/Tokyo\): next run at \S+ 03:00:00 JST", output)
     next_run = re.search(r"refresh \(every 14h\): next run at (.*) UTC", output)[1]
     assert datetime.fromisoformat(next_run).replace(tzinfo=UTC).timestamp() % (14 * 3600) == 0
-    assert re.search(r"job \w+ of blog.tasks.deliver took [\d.]+ s: done", output)
+    assert re.search(r"job \w+ of fencepost\S+\.deliver took [\d.]+ s: done", output)
     assert re.search(rf"job {id} of blog.tasks.fetch took [\d.]+ s: retry", output)
     assert "secret" not in output
 
