@@ -1,0 +1,62 @@
+"""Serve the dashboard's pages from a view of the admin, under WSGI or ASGI."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, Final
+
+from django.contrib import admin
+from django.core.exceptions import PermissionDenied
+from django.http import HttpResponse
+from django.template.backends.utils import csrf_input
+from django.urls import path, reverse, reverse_lazy
+
+from fencepost.dashboard.blocking import BlockingMonitor, Visit
+from fencepost.integrations.django.clients import get_client
+from fencepost.integrations.django.dashboard.models import Dashboard
+
+__all__ = ["Dashboard", "DashboardAdmin"]
+
+_monitor: Final = functools.cache(BlockingMonitor)
+
+
+@admin.register(Dashboard)
+class DashboardAdmin(admin.ModelAdmin):
+    """The dashboard's pages. Register it with ``Dashboard`` on an ``AdminSite`` of your own."""
+
+    def get_urls(self) -> list[Any]:
+        """Return the dashboard's pages instead of those of a model."""
+        view = self.admin_site.admin_view(
+            self._respond
+        )  # It checks the sign-in and the CSRF token.
+        view.login_url = reverse_lazy(
+            f"{self.admin_site.name}:login"
+        )  # For LoginRequiredMiddleware.
+        return [
+            path("", view, name="fencepost_dashboard_dashboard_changelist"),
+            path("<path:page>", view),
+        ]
+
+    def has_add_permission(self, request: Any) -> bool:
+        """Return False, because the model has no rows."""
+        return False
+
+    def _respond(self, request: Any, page: str = "") -> Any:
+        if not self.has_view_or_change_permission(request):
+            raise PermissionDenied
+        visit = Visit(
+            _monitor(get_client()),
+            actions=self.has_change_permission(request),
+            user=request.user.get_username(),
+            admin_url=reverse(f"{self.admin_site.name}:index"),
+            csrf_input=csrf_input(request),
+        )
+        scope = {
+            "method": request.method,
+            "root_path": request.path.removesuffix(f"/{page}"),
+            "path": request.path,
+            "query_string": request.GET.urlencode().encode(),
+            "headers": [(b"referer", request.headers.get("referer", "").encode())],
+        }
+        response = visit.respond(scope, request.POST.urlencode().encode())
+        return HttpResponse(response.body, status=response.status_code, headers=response.headers)
