@@ -187,3 +187,14 @@ def test_mistakes_name_their_cure(guarded, cache):
     for advice, *call in mistakes:
         with pytest.raises(Refused, match=advice):
             atomically(*call)
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_each_named_tenant_has_its_own_keys(guarded, monkeypatch):
+    for is_first in (True, False):
+        for tenant in ("acme", "globex", "public"):
+            monkeypatch.setattr(connections["default"], "schema_name", tenant, raising=False)
+            with transaction.atomic():
+                claim = guards.once("charge:42")
+                guards.keep_result("charge:42", tenant)
+            assert claim == sql_guards.Once(is_first, None if is_first else tenant)

@@ -20,6 +20,7 @@ from django.utils import timezone
 from fencepost import _lazy
 from fencepost._core.django import undocumented
 from fencepost._core.fenced import Fenced
+from fencepost._core.text import brief
 from fencepost.errors import Refused
 from fencepost.integrations.django.clients import guarded_databases
 
@@ -37,6 +38,7 @@ def once(key: str | Job, *, using: str | None = None) -> guards.Once:
     """Record an idempotency key, which commits or rolls back with the caller's ``atomic()`` block.
 
     Concurrent callers wait for the first transaction to end and then see its outcome.
+    With a PostgreSQL schema per tenant, each tenant has its own keys.
 
     Args:
         key: Identifies the effect in 1 to 255 characters. A job can pass ``this_job()``.
@@ -68,7 +70,7 @@ def keep_result(key: str | Job, result: str, *, using: str | None = None) -> Non
         Refused: The key has not been recorded, or an argument is invalid.
     """
     if not isinstance(key, str | Job):
-        raise Refused(f"key must be a string or this_job(), got {key!r}")
+        raise Refused(f"key must be a string or this_job(), got {brief(key)}")
     if not isinstance(result, str):
         raise Refused(f"result must be a string, got {result!r:.60}; use str() or json.dumps()")
     if isinstance(key, Job):
@@ -131,7 +133,9 @@ def _apply[T](guard: Callable[[Connection], T], using: str | None) -> T:
     """Run a guard of ``fencepost.sql.guards`` in the caller's transaction."""
     alias = _alias(using)
     _require_transaction(alias)
-    connection = ForeignConnection(dialect_for(connections[alias].vendor), partial(_run, alias))
+    schema = getattr(connections[alias], "schema_name", None)  # django-tenants sets it.
+    dialect = dialect_for(connections[alias].vendor)
+    connection = ForeignConnection(dialect, partial(_run, alias), schema)
     try:
         return guard(cast("Connection", connection))
     except exc.DBAPIError as error:
