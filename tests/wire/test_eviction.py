@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 from fencepost import AsyncClient, Refused
+from fencepost.wire.eviction import EvictionGuard
 from support.adapters.lock import renew_now
 from support.until import until
 
@@ -82,6 +83,15 @@ async def test_allkeys_refuses_new_data(connect, own_server, admin, caplog, feat
     await FEATURES[feature](connect(own_server.url, eviction_check="off"))
     [message] = caplog.messages
     assert "allkeys-lfu" in message
+
+
+@pytest.mark.parametrize("feature", ["jobs", "locks", "likes", "write-behind", "fencing"])
+async def test_policy_that_can_evict_keys_without_a_ttl_is_refused(kind, feature):
+    guard = EvictionGuard("warn", 1)
+    for policy in ("volatile-lru", "noeviction", ""):
+        guard.check_feature(feature, "server", policy)
+    with pytest.raises(Refused, match="optimistic-volatile"):
+        guard.check_feature(feature, "server", "optimistic-volatile")
 
 
 async def test_running_client_follows_the_policy(connect, own_server, admin):

@@ -55,7 +55,12 @@ def risks(policy: str) -> dict[str, str]:
     """Return what can go wrong under ``policy``, by feature. An unknown policy ("") has no entry."""
     if policy in (SAFE_POLICY, ""):
         return {}
-    return dict(_VOLATILE_RISKS if policy.startswith("volatile") else _ALLKEYS_RISKS)
+    return dict(_ALLKEYS_RISKS if _evicts_any_key(policy) else _VOLATILE_RISKS)
+
+
+def _evicts_any_key(policy: str) -> bool:
+    """Return whether keys without a TTL are at risk, as under Upstash's ``optimistic-volatile``."""
+    return policy not in (SAFE_POLICY, "") and not policy.startswith("volatile")
 
 
 def _feature(call: Call[Any]) -> str | None:
@@ -80,7 +85,7 @@ def _feature(call: Call[Any]) -> str | None:
 
 
 class EvictionGuard:
-    """Refuses new data under an ``allkeys-*`` policy, and reports the smaller risks of others.
+    """Refuses new data under a policy that can evict any key, and reports the smaller risks of others.
 
     Args:
         mode: The client's ``eviction_check``.
@@ -108,7 +113,7 @@ class EvictionGuard:
             return  # This token has no TTL.
         if feature:
             self.check_feature(feature, server, policy)
-        if not (policy.startswith("allkeys") and in_stored_work.get()):  # Others are refused.
+        if not (_evicts_any_key(policy) and in_stored_work.get()):  # Others are refused.
             self._checked.add(use)
 
     def check_feature(self, feature: str, server: str, policy: str) -> None:
@@ -129,5 +134,5 @@ class EvictionGuard:
         message += ", pass eviction_check='off', which turns off this client's eviction checks"
         warn_once(message)  # Background work waits for a safe policy, and reports nothing itself.
         may_pass = in_stored_work.get() and feature != "locks"
-        if self._mode == "strict" or (policy.startswith("allkeys") and not may_pass):
+        if self._mode == "strict" or (_evicts_any_key(policy) and not may_pass):
             raise (RefusedLock if feature == "locks" else RefusedAsUnsafe)(message)
