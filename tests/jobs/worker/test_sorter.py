@@ -53,6 +53,21 @@ def test_waiting_jobs_obey_the_new_limit(client, new, expected):
     assert DueJobs(release(client, [], rate_limit=new).queue).run_due() == expected
 
 
+@pytest.mark.parametrize(("server", "starts_again"), [("123", True), ("0", False)])
+def test_scan_of_past_starts_begins_again_on_another_server(client, driver, server, starts_again):
+    keys = driver.queue.keys
+    start_sorter(driver, release(client, rate_limit=RateLimit(1, HOUR)))
+    starts = [f"r:fetch: {1_000_000 * n}" for n in range(1, 3001)]
+    for first in range(0, 3000, 1000):
+        pairs = [part for start in starts[first : first + 1000] for part in (1, start)]
+        client.command("ZADD", keys.expiries, *pairs)
+    cursor, _ = client.command("ZSCAN", keys.expiries, 0, "COUNT", 1500)
+    client.command("HSET", keys.rules, "scan", f"rates {int(cursor)} {server}")
+    step = driver.queue.scripts.unsorted(keys.all, ("a", "v", "", 0, 10, 1000))
+    until_sync(lambda: run_sync(driver.io.run(step)) != [b"SCANNING"])
+    assert (client.command("ZCOUNT", keys.expiries, 1, 1) == 0) == starts_again
+
+
 def test_delayed_job_obeys_the_limit_of_the_time_when_it_is_due(client):
     old, ran = release(client, rate_limit=RateLimit(1, HOUR)), []
     old.queue.add_many([old.after(minutes=1).message("a", page) for page in range(5)])

@@ -19,8 +19,17 @@ local sorter, seen_ms = (redis.call('HGET', q.rules, 'l' .. version) or '- 0'):m
 if sorter ~= worker and now_ms - seen_ms < 2000 then return {'BUSY'} end
 redis.call('HSET', q.rules, 'l' .. version, worker .. ' ' .. digits(now_ms))
 
+-- Returns a number for this server process, or '0' if it is unknown. A ZSCAN cursor is valid in only one process.
+local function server_number()
+  local info = redis.pcall('INFO', 'server')
+  local run_id = type(info) == 'string' and info:match('run_id:(%S+)')
+  return run_id and digits(tonumber(redis.sha1hex(run_id):sub(1, 7), 16)) or '0'
+end
+
 -- Gives a page of past starts the current period of their limit. A limit without a key counts those of all keys.
-local function adopt_starts(cursor)
+local function adopt_starts(cursor, scanned_by)
+  local server = server_number()
+  if scanned_by ~= '0' and scanned_by ~= server then cursor = '0' end -- 2.0.0 stores 0.
   local page = redis.call('ZSCAN', q.expiries, cursor, 'MATCH', 'r:*', 'COUNT', 500)
   for i = 1, #page[2], 2 do
     local entry = page[2][i]
@@ -33,7 +42,7 @@ local function adopt_starts(cursor)
     end
     if keyed then redis.call('ZADD', q.expiries, digits(math.floor(start / 1000) + period_ms), entry) end
   end
-  return page[1] == '0' and 'due ' .. digits(PARKED) .. ' 0' or 'rates ' .. page[1] .. ' 0'
+  return page[1] == '0' and 'due ' .. digits(PARKED) .. ' 0' or 'rates ' .. page[1] .. ' ' .. server
 end
 
 local function count_below(key, score) return redis.call('ZCOUNT', key, '-inf', '(' .. score) end
@@ -58,7 +67,7 @@ local function sweep_from(name, score, skip)
 end
 
 local phase, cursor, skip = (redis.call('HGET', q.rules, 'scan') or ''):match('^(%S+) (%S+) (%d+)$')
-local scan = phase == 'rates' and adopt_starts(cursor) or phase and sweep_from(phase, cursor, skip)
+local scan = phase == 'rates' and adopt_starts(cursor, skip) or phase and sweep_from(phase, cursor, skip)
 if scan then
   redis.call('HSET', q.rules, 'scan', scan)
   return {'SCANNING'}
