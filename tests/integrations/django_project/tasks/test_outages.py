@@ -183,3 +183,39 @@ def test_wait_is_counted_from_the_start_of_the_current_outage():
     ]
     delays = [outage_delay(earlier, now, 600) for now in (1002, 1040, 1599, 1600)]
     assert delays == [1, 10, 30, None]
+
+
+@pytest.mark.parametrize("probes", [True, False], ids=["safe", "control"])
+def test_postponed_task_starts_again_only_when_its_database_answers(
+    own_postgres, database, monkeypatch, probes
+):
+    starts = []
+    call = runner._call
+    monkeypatch.setattr(runner, "_call", lambda *args: starts.append(1) or call(*args))
+    monkeypatch.setattr(runner, "outage_delay", lambda *_: 0.01)
+    if not probes:
+        monkeypatch.setattr(runner, "_continued_outage", lambda *_: None)
+    result = tasks.query.enqueue()
+    own_postgres.kill()
+    with worker():
+        try:
+            until_sync(lambda: refreshed(result).attempts > 7, timeout=60)
+            assert (len(starts) == 1) == probes
+        finally:
+            own_postgres.start()
+        assert outcome(result) == "SUCCESSFUL"
+
+
+def test_task_fails_without_another_start_if_the_outage_lasts(own_postgres, database, monkeypatch):
+    starts = []
+    call = runner._call
+    monkeypatch.setattr(runner, "_call", lambda *args: starts.append(1) or call(*args))
+    monkeypatch.setattr(runner, "outage_delay", lambda earlier, *_: None if earlier else 0.01)
+    result = tasks.query.enqueue()
+    own_postgres.kill()
+    try:
+        with worker():
+            assert (outcome(result), starts) == ("FAILED", [1])
+    finally:
+        own_postgres.start()
+    assert result.errors[-1].exception_class is OperationalError

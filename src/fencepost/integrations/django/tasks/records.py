@@ -73,6 +73,7 @@ class Attempt(msgspec.Struct):
     Attributes:
         error: The exception's class path and its traceback.
         postponed: Whether an outage ended the run, which then used no retry.
+        databases: The aliases that must answer before a postponed task starts again.
         number: The position among all attempts, from 1. It is 0 if it follows the previous one.
         expired_at: When the task expired or was replaced while it waited for the next attempt.
     """
@@ -84,6 +85,7 @@ class Attempt(msgspec.Struct):
     postponed: bool = False
     number: int = 0
     expired_at: float | None = None
+    databases: tuple[str, ...] = ()
 
 
 @dataclass
