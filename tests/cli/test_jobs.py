@@ -417,14 +417,15 @@ def test_work_runs_the_queues_of_an_application(
         assert "return 100 // order" in output
 
 
-def test_sigterm_drains_and_requeues(start: Any, server_url: str, namespace: str) -> None:
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP"])
+def test_signal_drains_and_requeues(start, server_url, namespace, name):
     with Client.from_url(server_url, namespace=namespace) as client:
         mail = client.jobs("mail")
         welcome = mail.job(name="welcome")(lambda user: None)
         endless = welcome.send(-1)
         process = start("shopapp:mail", "--grace", "0.1", "--name", "w")
         until_sync(lambda: endless.status().state == "running")
-        process.send_signal(signal.SIGTERM)
+        process.send_signal(signal.Signals[name])
         output, _ = process.communicate(timeout=120)
         assert process.returncode == 0, output
         # The job is ready at once, and the shutdown is not counted against it.
@@ -438,6 +439,20 @@ def test_sigterm_stops_the_worker_if_another_thread_receives_it(start, server_ur
     process = start("shopapp:bills")
     output, _ = process.communicate(timeout=120)
     assert (process.returncode, "bills: 1 done" in output) == (0, True), output
+
+
+def test_work_refuses_to_start_without_a_task(start, tmp_path, server_url, namespace, request):
+    (tmp_path / "bare.py").write_text(APP.partition("@mail.job")[0])
+    (tmp_path / "whole.py").write_text("from shopapp import mail")
+    client = Client.from_url(server_url, namespace=namespace)
+    request.addfinalizer(client.close)
+    job = client.jobs("mail").task("welcome").send(1)
+    process = start("bare:mail", "--burst")
+    output, _ = process.communicate(timeout=120)
+    assert (process.returncode, "no task is registered on bare:mail" in output) == (1, True), output
+    assert job.status().state == "ready"
+    output, _ = start("whole:mail", "bare:bills", "--burst").communicate(timeout=120)
+    assert job.status().state == "done", output
 
 
 def test_hung_thread_does_not_prevent_the_exit(start: Any, server_url: str, namespace: str) -> None:

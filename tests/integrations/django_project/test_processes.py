@@ -145,13 +145,14 @@ def hang():
     assert worker.wait(100) == 0
 
 
-def test_worker_stops_when_another_thread_receives_the_signal(start, tmp_path):
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP"])
+def test_worker_stops_when_another_thread_receives_the_signal(start, tmp_path, name):
     """The kernel may give a process's signal to any thread, such as one that starts a child."""
-    receive = """
+    receive = f"""
 import signal
 @task
 def receive():
-    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.{name})
 """
     (tmp_path / "web.py").write_text(WEB + receive)
     assert start("-c", "import web; web.receive.enqueue()").wait(100) == 0

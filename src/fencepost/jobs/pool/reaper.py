@@ -96,7 +96,8 @@ def _kill_descendants(child: int) -> None:
 
 def _main(command: list[str]) -> None:
     # systemd sends SIGTERM to every process of a service, but the supervisor controls the shutdown.
-    signals = {KILL_SIGNAL, TIME_LIMIT_SIGNAL, signal.SIGCHLD, signal.SIGTERM, signal.SIGINT}
+    signals = {signal.SIGTERM, signal.SIGHUP, signal.SIGINT}
+    signals |= {KILL_SIGNAL, TIME_LIMIT_SIGNAL, signal.SIGCHLD}
     signal.signal(signal.SIGCHLD, lambda *_: None)  # Some systems discard it without a handler.
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)

@@ -1,4 +1,4 @@
-"""Stop workers on SIGTERM and SIGINT, and keep handlers from ending the worker by accident.
+"""Stop workers on SIGTERM, SIGHUP and SIGINT, and keep handlers from ending the worker by accident.
 
 asyncio raises a task's ``SystemExit`` out of the loop, so it must be caught inside that task.
 Handlers also start tasks implicitly, for example through ``asyncio.gather()``.
@@ -19,10 +19,18 @@ from fencepost.jobs.job import current_job
 from fencepost.jobs.logs.log import log
 from fencepost.jobs.logs.log_thread import deferred
 
-_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_HANGUP: Final = () if platforms.IS_WINDOWS else (signal.SIGHUP,)
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, *_HANGUP)
 _callbacks: Final[list[Callable[[bool], None]]] = []
 _previous_handlers: Final[dict[signal.Signals, Any]] = {}
 _forking: Final = threading.local()
+
+
+def stop_signals() -> list[signal.Signals]:
+    """Return the signals that stop a worker. ``nohup`` and the application can take SIGHUP away."""
+    return [
+        each for each in _SIGNALS if each not in _HANGUP or signal.getsignal(each) is signal.SIG_DFL
+    ]
 
 
 @contextlib.contextmanager
@@ -50,7 +58,7 @@ def stop_on_signals(stop: Callable[[bool], None]) -> Iterator[None]:
 
     _callbacks.append(stop)
     if len(_callbacks) == 1:
-        _previous_handlers.update({number: signal.signal(number, handle) for number in _SIGNALS})
+        _previous_handlers.update({each: signal.signal(each, handle) for each in stop_signals()})
     try:
         with platforms.waking_for_signals(loop):
             yield
@@ -59,6 +67,7 @@ def stop_on_signals(stop: Callable[[bool], None]) -> Iterator[None]:
         if not _callbacks:
             for number, handler in _previous_handlers.items():
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)
+            _previous_handlers.clear()
 
 
 def run_event_loop[T](main: Coroutine[Any, Any, T]) -> T:
@@ -103,7 +112,9 @@ def _reset_in_child() -> None:
     if getattr(_forking, "mask", None) is not None:
         _callbacks.clear()
         signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        handler = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if callable(handler) and signal.getsignal(signal.SIGHUP) is handler:
+            signal.signal(signal.SIGHUP, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         _restore_mask()
 
