@@ -75,6 +75,11 @@ class Site:
         def digest(subject: str) -> None:
             self.sent.append(subject)
 
+        @self.queue.job(name="describe")
+        def describe(value) -> None:
+            self.sent.append(repr(value))
+
+        self.describe = describe
         self.task, self.invoice, self.digest = send, invoice, digest
 
     def send_digest(self, subject):
@@ -131,6 +136,12 @@ class Site:
 
     def send(self, subject):
         self.task.send(subject)
+
+    def send_in_transaction(self, subject):
+        with self.engine.begin() as connection:
+            connection.execute(sa.text("INSERT INTO drafts VALUES ('a', 'b')"))
+            self.task.send(subject)
+            self.describe.send(Decimal("1.50"))
 
     def add_to_outbox(self, subject):
         with self.engine.begin() as connection:

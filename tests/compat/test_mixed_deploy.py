@@ -100,6 +100,13 @@ def test_each_job_runs_once_in_the_other_release(pair):
     assert first.work() == []
 
 
+@pytest.mark.parametrize("pair", ["rollback"], indirect=True)
+def test_last_release_runs_held_jobs_with_a_long_key_or_no_annotation(pair):
+    new, old = pair
+    new.send_in_transaction("long " * 100)
+    assert sorted(old.work()) == ["Decimal('1.50')", "long " * 100]
+
+
 def test_finished_job_keeps_its_key_and_its_result_for_the_other_release(pair):
     first, second = pair
     _, id = second.send_invoice(7)

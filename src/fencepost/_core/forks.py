@@ -18,9 +18,10 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NoReturn, Self
 
 from fencepost._core import platforms, uwsgi
+from fencepost.errors import Refused
 from fencepost.observe import log
 
 _Callback = Callable[[], object]
@@ -96,6 +97,31 @@ class PerProcess(ABC):
     @abstractmethod
     def _init_process_state(self) -> None:
         """Create the per-process state. Runs on construction and in each forked child."""
+
+
+class Unpicklable(Refused, TypeError):
+    """Also a ``TypeError``, which callers of pickle expect."""
+
+
+class ProcessBound:
+    """An object with connections or threads, which pickle must not take to another process."""
+
+    def __reduce__(self) -> NoReturn:
+        raise Unpicklable(
+            f"a {type(self).__name__} object cannot be pickled or passed to another process, because "
+            "its connections and threads belong to this one; create it at module level, and import "
+            "it in the other process"
+        )
+
+    def __copy__(self) -> Self:
+        return shallow_copy(self)
+
+
+def shallow_copy[T](original: T) -> T:
+    """Copy an object without its ``__reduce__``, which ``copy.copy`` would call."""
+    clone = object.__new__(type(original))
+    vars(clone).update(vars(original))
+    return clone
 
 
 def _run_callbacks() -> None:

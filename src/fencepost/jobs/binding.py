@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Final
 
+from fencepost import _transactions as transactions
 from fencepost._context import ClientContext
 from fencepost._core.keys import job_keys, unescape
+from fencepost._core.port import Port
 from fencepost.errors import OutcomeUnknown, Refused
 from fencepost.jobs import protocol
 from fencepost.jobs.destination import Destination
 from fencepost.jobs.encoding.record import expiry_of, unpack_for_display, with_direct_mark
+from fencepost.jobs.holding import Holds
 from fencepost.jobs.hooks import Hooks
 from fencepost.jobs.options import QueueOptions
-from fencepost.jobs.protocol import MAX_BATCH, Added, NewJob, QueueContext, batch_length
+from fencepost.jobs.protocol import Added, NewJob, QueueContext, job_batches
 from fencepost.observe.jobs import JobSent
 
 _moves: Final = attrgetter("moves")
@@ -44,23 +47,30 @@ class QueueBinding:
         self.hooks = Hooks()
         self.bookmarks: dict[object, Any] = {}  # The ends of listed pages; see search.py.
         self.destination = Destination(client, self.context.keys)
+        transactions.track()  # The first send must know whether its transaction has written.
 
     async def enqueue(self, jobs: Sequence[NewJob]) -> list[Added]:
-        """Add jobs in batches, and emit an event for each.
+        """Add jobs in batches, and hold them if the caller has written in an open transaction.
 
         Raises:
             Refused: A dead job has the id of one of the jobs. The others have been added.
         """
         added: list[Added] = []
-        for batch in (jobs,) if len(jobs) == 1 else _batches(jobs):
-            added += await self._add(batch)
+        io = self.client.port
+        if writers := transactions.of_caller(io):
+            writers = [each for each in writers if each.has_written]
+        for batch in (jobs,) if len(jobs) == 1 else job_batches(jobs):
+            if writers:
+                added += await Holds.of(self.client, self.context, writers, self._add).add(batch)
+            else:
+                added += await self._add(batch, io)
         for verdict, id in added:
             if verdict == "dead":
                 others = "" if len(jobs) == 1 else ". Each job whose id is not dead was sent"
                 raise Refused(f"the job was not sent, because {dead_id(self.name, id)}{others}")
         return added
 
-    async def _add(self, jobs: Sequence[NewJob]) -> list[Added]:
+    async def _add(self, jobs: Sequence[NewJob], io: Port) -> list[Added]:
         timeout = self.client._wire_options.timeout
         advice = _MAY_RUN
         sent_by_ms = None
@@ -68,10 +78,11 @@ class QueueBinding:
             advice = _DEBOUNCED_MAY_RUN
             jobs = [_as_direct(job) if job.moves else job for job in jobs]
             # Without a connection, the server's clock is unknown, and the send counts from its arrival.
-            if (now_ms := self.client._transport().known_server_ms()) is not None:
+            is_own_port = io is self.client.port
+            if is_own_port and (now_ms := self.client._transport().known_server_ms()) is not None:
                 sent_by_ms = int(now_ms) + _CLOCK_ERROR_MS
         try:
-            added = await protocol.add(self.client.port, self.context, jobs, timeout, sent_by_ms)
+            added = await protocol.add(io, self.context, jobs, timeout, sent_by_ms)
         except OutcomeUnknown as error:
             raise protocol.with_advice(error, advice) from error.__cause__
         if (listener := self.client._hook.listener) is not None:
@@ -89,13 +100,6 @@ def dead_id(queue: str, id: str) -> str:
         "run, fix its cause and call queue.dead.replay(id). Otherwise call queue.dead.discard(id), "
         "which deletes it"
     )
-
-
-def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
-    sizes, start = [len(job.record) for job in jobs], 0
-    while count := batch_length(sizes[start : start + MAX_BATCH]):
-        yield jobs[start : start + count]
-        start += count
 
 
 def _as_direct(job: NewJob) -> NewJob:

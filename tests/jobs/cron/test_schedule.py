@@ -361,17 +361,20 @@ def test_skipped_and_missed_runs_are_logged(client: Client, caplog, hourly: str)
     assert caplog.text.count("schedule tidy skipped") == 2
 
 
-def test_declarations_are_refused_while_a_worker_runs(client: Client) -> None:
+def test_late_schedule_is_logged_and_a_late_hook_is_refused(client, caplog):
     queue = client.jobs("q")
-    declarations = (queue.cron("0 3 29 2 *", name="late"), queue.on_startup)
     with queue.worker():
         until_sync(lambda: queue.tasks.schedulers)
-        for declare in declarations:
-            with pytest.raises(Refused, match="after its worker has started"):
-                declare(lambda: None)
-    for declare in declarations:
-        declare(lambda: None)
-    assert [schedule.name for schedule in queue.tasks.schedules] == ["late"]
+        late = queue.cron("0 3 29 2 *", name="late")(lambda: 7)
+        assert late.send().result(wait=30) == 7
+        with pytest.raises(Refused, match="after its worker has started"):
+            queue.on_startup(lambda: None)
+    errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+    assert len(errors) == 1
+    assert "schedule 'late' is declared after its worker has started" in errors[0]
+    queue.on_startup(lambda: None)
+    queue.cron("0 3 29 2 *", name="timely")(lambda: None)
+    assert [schedule.name for schedule in queue.tasks.schedules] == ["timely"]
 
 
 def test_run_now_refuses_a_schedule_that_is_removed_between_its_reads(client, monkeypatch):

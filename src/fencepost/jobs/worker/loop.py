@@ -18,7 +18,7 @@ from fencepost._core.aio import clock, new_task
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost._core.script import Call
 from fencepost.errors import ClientClosed, FencepostError, Overloaded, Refused
-from fencepost.jobs import protocol
+from fencepost.jobs import holding, protocol
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.job import Job
 from fencepost.jobs.logs.log import log
@@ -295,6 +295,8 @@ class WorkerLoop:
             self._woken.clear()
             self._poll_wanted = False
             self._stop_if_client_closed()
+            if self.burst:
+                await self._run_once(self._release_held_jobs)
             if self._restart:
                 self._restart.stop_if_due()
             # Set this before reading `isolation`, which other threads change.
@@ -328,6 +330,9 @@ class WorkerLoop:
             await self._sleep(wait)
             while await self._stays_idle():
                 await self._sleep(None)
+
+    async def _release_held_jobs(self) -> None:
+        await holding.release(self._queue.client, self._port, self._queue.context)
 
     async def _stays_idle(self) -> bool:
         """Try to replace a timed poll with an idle check, and return whether that sufficed."""
