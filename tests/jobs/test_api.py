@@ -16,7 +16,7 @@ import pytest
 
 from fencepost import AsyncClient, Client, LeaseLost, Refused, ServerError, WaitTimeout
 from fencepost.jobs import Backoff, Cancel, JobFailed, Retry, Snooze, protocol, this_job
-from fencepost.jobs.binding import _batches
+from fencepost.jobs.protocol import job_batches
 from fencepost.jobs.scripts import Counts
 from fencepost.jobs.task import IdGenerator, new_id
 from fencepost.jobs.worker import attempts
@@ -317,7 +317,7 @@ async def test_add_many_sends_batches_of_bounded_size(aclient: AsyncClient) -> N
     messages = [note.message(n, text if n < 40 else "") for n in range(1300)]
     sizes = [
         sum(len(item.record) for item in batch)
-        for batch in _batches([item.new for item in messages])
+        for batch in job_batches([item.new for item in messages])
     ]
     assert sum(sizes) == sum(len(item.new.record) for item in messages)
     assert max(sizes) <= protocol.MAX_BATCH_BYTES
