@@ -142,9 +142,23 @@ def test_plain_data_is_converted_beside_an_object_that_stays_whole(
     assert received == [expected]
 
 
+def test_standard_type_arrives_inside_an_annotated_value(client):
+    for annotation, sent, expected in [
+        (Any, {"ids": (1, UUID(int=1))}, {"ids": (1, UUID(int=1))}),
+        (str | datetime, Decimal("1.5"), Decimal("1.5")),
+        (Note, Note(Decimal(1)), Note(Decimal(1))),
+        (Note, {"details": Decimal(1)}, Note(Decimal(1))),
+        (tuple[Any, ...], [Decimal(1)], (Decimal(1),)),
+    ]:
+        task = echo_task(client, annotation, received := [])
+        task.send(sent)
+        task.queue.worker().run(burst=True)
+        assert repr(received) == repr([expected])
+
+
 def test_refusal_names_the_part_that_needs_an_annotation(client):
-    with pytest.raises(Refused, match="a UUID in argument 'value'"):
-        echo_task(client, Line, []).send(Line(extras={"id": UUID(int=1)}))
+    with pytest.raises(Refused, match="a Note in argument 'value'"):
+        echo_task(client, Line, []).send(Line(extras={"note": Note(1)}))
 
 
 @pytest.mark.parametrize(
@@ -287,16 +301,8 @@ class Price(pydantic.BaseModel):
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
-        (Any, Decimal("1.50")),
-        (Any, {"ids": (1, UUID(int=1))}),
-        (Any, {1, 2}),
         (Any, Booking(INDIA)),
-        (Any, datetime(2027, 1, 1)),
         (str, UUID(int=1)),
-        (str | datetime, Decimal("1.5")),
-        (Note, Note(Decimal(1))),
-        (Note, {"details": Decimal(1)}),
-        (tuple[Any, ...], [Decimal(1)]),
         (tuple[Booking, ...], ({"at": INDIA, "seat": 7},)),
         (list[bytes], ["aGk="]),
         (Login, Login(token="hunter2")),
