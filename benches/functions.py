@@ -20,6 +20,7 @@ SITE_WORKLOADS = {
 }
 WORKLOADS = {
     "Function, hits": "hit",
+    "Function, hits in Django": "django",
     "Function, misses": "miss",
     "Invalidation, 1 argument": "invalidate_user",
     "Invalidation, 3 arguments": "invalidate_page",

@@ -32,7 +32,21 @@ def slow_user(id: int) -> dict:
     return user(id)
 
 
+def _set_up_django() -> None:
+    """Give each call a language and a time zone to look up."""
+    import django
+    from django.conf import settings
+    from django.utils import timezone, translation
+
+    settings.configure()
+    django.setup()
+    translation.activate(settings.LANGUAGE_CODE)
+    timezone.activate(timezone.get_default_timezone())
+
+
 def _rounds(decorate: Callable[..., Any], url: str, workload: str) -> RunRound:
+    if workload == "django":
+        _set_up_django()
     function, rest = (page, (1, 20)) if workload == "invalidate_page" else (user, ())
     cached = decorate(slow_user if workload.endswith("%") else function)
     assert cached(0, *rest) == cached(0, *rest) == VALUE

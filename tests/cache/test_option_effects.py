@@ -114,7 +114,8 @@ def test_stale_that_cannot_shorten_warns_once(client, caplog, level, stale, valu
 def test_stale_of_a_read_shortens(client, level):
     cache = client.cache("c", ttl=600, stale=600)
     for options, expected in (({"stale": 0}, "new"), ({}, "old")):
-        cache.set("k", "old")
+        cache.invalidate("k")
+        READS[level](cache, "old")
         cache.invalidate("k", hard=False)
         assert READS[level](cache, "new", **options) == expected
 

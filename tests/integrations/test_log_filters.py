@@ -93,7 +93,7 @@ def test_warning_of_an_attached_row(cache, log_filter, caplog):
 
 def test_warning_of_a_failed_refresh(client, log_filter, expected, caplog):
     cache = client.cache("stale", ttl=3600, stale=3600)
-    cache.set("user", 1)
+    cache.get("user", lambda: 1)
     cache.invalidate("user", hard=False)
     seen = log_filter(lambda: cache.peek("user").value, cache)
     assert cache.get("user", lambda: 1 / 0) == 1

@@ -133,6 +133,9 @@ def replace_processes(run, visitors, release, name):
         visitors.proceed(rounds=1)  # The requests to the retiring processes end.
         run.stop(retiring)
         visitors.proceed(rounds=3)
+    # The clear() would hide an invalidation that one release has lost.
+    run.observed[f"status: old values before the {name}'s clear()"] = visitors.has_old_values()
+    visitors.call("clear_headlines")
     visitors.check()
 
 

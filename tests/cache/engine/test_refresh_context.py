@@ -15,7 +15,7 @@ tenant = contextvars.ContextVar("tenant", default="public")
 @pytest.mark.parametrize("bulk", [False, True])
 def test_background_refresh_sees_context_variables(open_client, bulk):
     cache = open_client().cache("plans", stale=600)
-    cache.set("k", "old")
+    cache.get("k", lambda: "old")
     cache.invalidate("k", hard=False)
 
     def request():

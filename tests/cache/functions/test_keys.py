@@ -57,8 +57,8 @@ class User:
 
 
 ENGINE = create_engine("sqlite://")
-HARMLESS = [None, User, Session(ENGINE), ENGINE, sessionmaker(ENGINE), ()]
-DATA = [7, 1.5, "ann", User("Ann"), logging.getLogger(), lambda: 1, {"a": 1}, Shade.RED, {1}]
+HARMLESS = [None, User, Session(ENGINE), ENGINE, sessionmaker(ENGINE), (), logging.getLogger()]
+DATA = [7, 1.5, "ann", User("Ann"), lambda: 1, {"a": 1}, Shade.RED, {1}]
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def test_tag_that_names_no_parameter_is_refused(cache):
 def test_tag_that_the_arguments_do_not_fit_warns(cache, caplog):
     tag = "team:{id.missing}"
     cache.cached("role:{id}", tags=[tag])(lambda id: 1)(1)
-    assert cache.peek("role:1").tags == (tag,)
+    assert cache.peek("role:1") is None
     assert tag in caplog.text
 
 

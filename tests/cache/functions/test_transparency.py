@@ -362,7 +362,9 @@ def test_changing_an_argument_does_not_corrupt_a_background_refresh(api, kind, v
 
     items = kind([1])
     key = total.key(items)
-    api.run(cache.set(key, 1))
+    changed.set()
+    api.run(total(items))
+    changed.clear()
     api.run(cache.invalidate(key, hard=False))
     api.client.observe(lambda event: verdicts.append(getattr(event, "verdict", None)))
     assert api.run(total(items)) == 1

@@ -105,8 +105,8 @@ def test_write_reaches_only_the_database_and_the_closure_that_key_was_given(cach
     acme, globex = (Session(sa.create_engine(f"sqlite:///{name}.db")) for name in ("a", "b"))
     sales = cache.cached("sales:{year}")(lambda db, year: "loaded")
     cache.set(sales.key(acme, 1), "written")
-    cache.set(sales.key(year=2), "for all")
-    assert [sales(acme, 1), sales(globex, 1), sales(globex, 2)] == ["written", "loaded", "for all"]
+    cache.set(sales.key(year=2), "for none")
+    assert [sales(acme, 1), sales(globex, 1), sales(globex, 2)] == ["written", "loaded", "loaded"]
 
     def closure(tenant):
         return cache.cached()(lambda: tenant)

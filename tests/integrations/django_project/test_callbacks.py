@@ -170,7 +170,7 @@ def get_or_set(site):
 @callback(on_caller=False)
 def background_refresh(site):
     cache = get_client().cache("outer", stale=600)
-    cache.set(1, 0)
+    cache.get(1, lambda: 0)
     cache.invalidate(1, hard=False)
     cache.get(1, site.callback)
 

@@ -42,7 +42,7 @@ def german_request():
 
 def background_refresh(client, function):
     cache = client.cache("menus", stale=600)
-    cache.set("k", "old")
+    cache.get("k", lambda: "old")
     cache.invalidate("k", hard=False)
     cache.get("k", function)
     until_sync(lambda: cache.peek("k").value != "old")
@@ -51,7 +51,7 @@ def background_refresh(client, function):
 
 def bulk_refresh(client, function):
     cache = client.cache("menus", stale=600)
-    cache.set("k", "old")
+    cache.get("k", lambda: "old")
     cache.invalidate("k", hard=False)
     cache.get_many("k", lambda _: {"k": function()})
     until_sync(lambda: cache.peek("k").value != "old")
@@ -122,7 +122,7 @@ def test_state_reaches_neither_the_caller_nor_the_next_load(run_async):
 def test_refresh_keeps_the_state_after_its_request_has_ended(client):
     has_ended = threading.Event()
     cache = client.cache("menus", stale=600)
-    cache.set("k", "old")
+    cache.get("k", lambda: "old")
     cache.invalidate("k", hard=False)
     with german_request():
         cache.get("k", lambda: has_ended.wait() and state())

@@ -383,6 +383,11 @@ async def edit_headline(slug, text):
 
 
 @action
+async def clear_headlines():
+    await cached_headline.clear()
+
+
+@action
 async def draft(post, body):
     await drafts.set(post, body)
 

@@ -436,6 +436,11 @@ def edit_headline(slug, text):
 
 
 @action
+def clear_headlines():
+    cached_headline.clear()
+
+
+@action
 def draft(post, body):
     drafts.set(post, body)
 

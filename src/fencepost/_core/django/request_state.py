@@ -1,5 +1,6 @@
-"""Carries the active language, time zone, script prefix and URLconf into another thread.
+"""Describes the active language and time zone, and carries them into another thread.
 
+The script prefix and the URLconf are carried too.
 Django keeps them in objects of asgiref's class ``Local``. Since asgiref 3.12, a copy of the context
 no longer shows them to another thread. No other ``Local`` is carried, because those of Django's cache
 backends and database connections hold objects that are not thread-safe.
@@ -11,12 +12,52 @@ With asgiref 3.8, an async background refresh sees its request's later changes, 
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable
 from contextvars import Context
-from functools import partial
-from typing import Any
+from functools import lru_cache, partial
+from typing import Any, NamedTuple
 
-from fencepost._core.django import loaded
+from fencepost._core.django import loaded, tenants
+from fencepost._core.django.undocumented import active_in, setting
+
+
+class Audience(NamedTuple):
+    """Whom a call is for. The site's default language and time zone are empty, as is no tenant."""
+
+    language: str
+    zone: str
+    tenant: str
+
+
+def audience(tenant: str | None = None) -> Audience | None:
+    """Return the state that can change a result, or None if it is all empty.
+
+    An async caller passes its ``tenant``. A module that is not imported has nothing active.
+    """
+    if (default := setting("LANGUAGE_CODE")) is None:
+        return None
+    language = zone = ""
+    if catalog := active_in(sys.modules.get("django.utils.translation.trans_real")):
+        language = _language_of(catalog, default)
+    if active := active_in(sys.modules.get("django.utils.timezone")):
+        zone = getattr(active, "key", None) or active.tzname(None) or str(active)
+        zone = "" if zone == setting("TIME_ZONE") else zone
+    tenant = tenants.of_thread() if tenant is None else tenant
+    return Audience(language, zone, tenant) if language or zone or tenant else None
+
+
+@lru_cache(maxsize=256)
+def _language_of(_catalog: object, default: str) -> str:
+    """Return the language of the active catalog, unless it is the site's default."""
+    translation = sys.modules["django.utils.translation"]
+    if (language := translation.get_language()) is None:  # Untranslated text is English.
+        return "" if default.lower() in ("en", "en-us") else "untranslated"
+    try:  # LocaleMiddleware activates "en" for the default "en-us".
+        variant = translation.get_supported_language_variant(default)
+    except LookupError:
+        variant = default
+    return "" if language.lower() in (default.lower(), variant.lower()) else str(language)
 
 
 def with_request_state[T](function: Callable[..., T]) -> Callable[..., T]:

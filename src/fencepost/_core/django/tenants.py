@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from fencepost._core.django import loaded, undocumented
+from fencepost._core.django import undocumented
 from fencepost._core.django.late_connections import outlived_request
 from fencepost.observe import log
 
@@ -53,8 +53,8 @@ def _default_keys(cache: dict[str, Any]) -> _DefaultKeys:
 
 def default_cache() -> dict[str, Any] | None:
     """Return the settings of the default cache if it has a ``KEY_FUNCTION``, and otherwise None."""
-    conf = loaded("django.conf")
-    cache: dict[str, Any] | None = conf and conf.settings.CACHES.get("default")
+    caches = undocumented.setting("CACHES")
+    cache: dict[str, Any] | None = caches and caches.get("default")
     return cache if cache and cache.get("KEY_FUNCTION") and not _is_asking.get() else None
 
 
@@ -64,15 +64,20 @@ def of_thread() -> str:
     return (cache and _sample(_default_keys(cache))) or ""
 
 
-async def of_task() -> str | None:
-    """Return the tenant of an async call, or None if its request can no longer be asked."""
+async def in_request() -> str:
+    """Return the tenant of an async call. Raises if asgiref refuses, because the request has ended."""
     if (cache := default_cache()) is None:
         return ""
     options = {name.lower(): value for name, value in cache.get("OPTIONS", {}).items()}
     if options.get("thread_local_keys") is False:
         return of_thread()
+    return await make_keys(_default_keys(cache), of_thread)
+
+
+async def of_task() -> str | None:
+    """Return the tenant of an async call, or None if its request can no longer be asked."""
     try:
-        return await make_keys(_default_keys(cache), of_thread)
+        return await in_request()
     except RuntimeError as error:
         if outlived_request(error):
             return None

@@ -220,7 +220,9 @@ class Invalidation:
     has_groups: bool = False
     receipt: str = ""
 
-    def covers(self, key: str, tags: Collection[str], token: str = "") -> bool:
+    def covers(
+        self, key: str, tags: Collection[str], token: str = "", owner: str | None = None
+    ) -> bool:
         """Return whether it concerns an entry, which the transaction has not stored itself."""
         name = entry_key(key)
         if token and (own := self.tokens.get(key)) and own[0] == token:
@@ -228,7 +230,7 @@ class Invalidation:
         if name in self.entries and name not in self.soft:
             return True
         has_tag = any(Tag(tag) in self.entries for tag in tags)
-        return has_tag or any(scope.covers(key) for scope in self.scopes)
+        return has_tag or any(scope.covers(key, owner) for scope in self.scopes)
 
     def needs_block(self) -> bool:
         """Return whether one of its entries could be built from another. One tag can cover both."""

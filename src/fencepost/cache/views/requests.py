@@ -3,6 +3,7 @@
 A loader can use a row that its request read earlier, so its value is not stored if the key has changed
 since the request's first query. Unlike a snapshot, that is only a suspicion. It does not apply to the
 request's own changes, to a key without a record of a change, or to a ``clear()`` of other keys.
+A session that a loader queries without a declaration counts as a request too.
 
 The server stores when a key changed, but not who changed it. This process therefore notes when its own
 changes finished. A change that is certainly later than that note came from another process.
@@ -118,5 +119,10 @@ def earlier_reads() -> EarlierReads | None:
     request = current.get()
     if request is None or request.finished or request.first_query == math.inf:
         return None
+    return reads_of(request)
+
+
+def reads_of(request: Request) -> EarlierReads:
+    """Return the reads of a request that has run a query, for a new load."""
     began = max(request.first_query, clock() - _LOOK_BACK)
     return EarlierReads(request, began, next(_loads), set())

@@ -100,6 +100,24 @@ class _DjangoWriters(SourceView):
         return any(each.last_statement > self._began for each in self._writers)
 
 
+class EarlierReadsView(SourceView):
+    """The view of a loader about which only some earlier reads are known."""
+
+    def __init__(self, reads: EarlierReads) -> None:
+        self._reads = reads
+
+    def age(self) -> float | None:
+        """Return None, because no snapshot is known."""
+        return None
+
+    def has_written(self) -> bool:
+        """Return false. The observer of the load looks for writes."""
+        return False
+
+    def _earlier_reads(self) -> EarlierReads | None:
+        return self._reads
+
+
 def combine(views: Iterable[SourceView | None]) -> SourceView | None:
     """Return the view of a loader that uses all of ``views``."""
     found = [view for view in views if view is not None]

@@ -87,7 +87,7 @@ async def start(work):
 
 async def refresh_after_request(cache):
     load, go = held_loader()
-    await cache.set("k", 1)
+    await cache.get("k", lambda: 1)
     await cache.invalidate("k", hard=False)
     async with request():
         assert await cache.get("k", load) == 1
@@ -201,7 +201,7 @@ async def test_refresh_leaves_no_thread(cache, opened, no_collector, monkeypatch
             contexts.append(weakref.ref(SyncToAsync.thread_sensitive_context.get()))
             assert await cache.get("k", load) == 1
 
-    await cache.set("k", 1)
+    await cache.get("k", lambda: 1)
     await cache.invalidate("k", hard=False)
     await asyncio.create_task(visit())
     go.set()

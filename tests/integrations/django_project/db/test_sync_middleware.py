@@ -24,7 +24,7 @@ async def cache(server_url, namespace, monkeypatch):
     monkeypatch.setattr(local_state, "_MIN_RETRY_DELAY", 0)
     async with AsyncClient.from_url(server_url, namespace=namespace) as client:
         cache = client.cache("reports", stale=600, error_ttl=600, lease=60, load_timeout=600)
-        await cache.set_many({1: "old", 2: "old"})
+        await cache.get_many([1, 2], lambda keys: dict.fromkeys(keys, "old"))
         await cache.invalidate(1, 2, hard=False)
         yield cache
 

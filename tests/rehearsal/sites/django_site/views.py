@@ -355,6 +355,11 @@ def edit_headline(slug, text):
     headline.invalidate(slug)
 
 
+@action
+def clear_headlines():
+    headline.clear()
+
+
 if CONFIG.get("call_at_import"):
     likes.check()
     basket(0)

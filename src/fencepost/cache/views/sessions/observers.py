@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
 from fencepost._core import undocumented
+from fencepost._core.aio import clock
 from fencepost._core.serialization.orm_rows import is_pristine
 from fencepost._core.serialization.values import rows_in
 from fencepost._transactions.sqlalchemy import (
@@ -25,7 +26,7 @@ from fencepost._transactions.sqlalchemy import (
     current,
     of_connection,
 )
-from fencepost.cache.views import uncommitted
+from fencepost.cache.views import requests, uncommitted
 from fencepost.cache.views.view import SourceView
 from fencepost.observe import log
 
@@ -53,9 +54,11 @@ class LoadObserver:
         self._unflushed: set[int] = set()  # The sessions that had modified rows when inspected.
         self._inspected: set[int] = set()
         self._suspects: list[Any] = []
-        if view is not None:
-            for session in view._sessions():  # noqa: SLF001
-                fail_safe(self.inspect)(session)
+        self._first_read = clock()  # The lease covers all that is read from now on.
+        self._oldest: SessionState | None = None
+        self._declared = [] if view is None else view._sessions()  # noqa: SLF001
+        for session in self._declared:
+            fail_safe(self.inspect)(session)
 
     def __enter__(self) -> None:
         self._outer = loading.get()
@@ -82,7 +85,26 @@ class LoadObserver:
         load: LoadObserver | None = self
         while load is not None and load._active:  # noqa: SLF001
             load._queried[transaction] = ref(connection)  # noqa: SLF001
+            for session in transaction.sessions:
+                load._date(session, transaction)  # noqa: SLF001
             load = load._outer  # noqa: SLF001
+
+    def _date(self, session: Session, transaction: OfConnection) -> None:
+        """Remember the undeclared session whose first read is the earliest."""
+        state, first_read = state_of(session), transaction.began
+        # An attached row has no age, and is usually not what the loader reads.
+        if session.identity_map and not (state.has_attached and state.rows_read == UNKNOWN):
+            first_read = min(first_read, state.rows_read)
+        if first_read < self._first_read and all(session is not each for each in self._declared):
+            self._first_read, self._oldest = first_read, state
+
+    def earlier_reads(self) -> requests.EarlierReads | None:
+        """Return what the undeclared sessions that the loader has queried had read before the load."""
+        if (state := self._oldest) is None:
+            return None
+        if state.request is None or state.request.first_query != self._first_read:
+            state.request = requests.Request(self._first_read)
+        return requests.reads_of(state.request)
 
     def saw_uncommitted(self) -> bool:
         """Return whether the loader has queried a transaction whose writes can still be undone."""
@@ -212,6 +234,7 @@ class SessionState:
     expired = False  # The end of the last transaction expired every row.
     uses_cache = False
     has_attached = False  # A detached row has joined it at some time.
+    request: requests.Request | None = None  # It counts the rejected loads since its first read.
 
 
 tracking_failed: Final = threading.Event()

@@ -1,0 +1,173 @@
+"""A cached function keeps Django's languages, time zones and tenants apart."""
+
+import contextlib
+import functools
+import threading
+import types
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar, copy_context
+
+import pytest
+from asgiref.local import Local
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.test import override_settings
+from django.utils import timezone, translation
+
+from fencepost import AsyncClient, Client
+from fencepost._core.django import undocumented
+from fencepost.cache import decorator
+from support.until import until_sync
+
+local = threading.local()
+variable = ContextVar("tenant", default="public")
+loads = []
+
+
+def current():
+    return getattr(local, "tenant", variable.get())
+
+
+@contextlib.contextmanager
+def tenant(name):
+    local.tenant = name
+    try:
+        yield
+    finally:
+        del local.tenant
+
+
+def with_tenants(key_function=lambda key, *_: f"{current()}:{key}", **options):
+    backend = "django.core.cache.backends.locmem.LocMemCache"
+    default = {"BACKEND": backend, "KEY_FUNCTION": key_function, "OPTIONS": options}
+    return override_settings(CACHES={"default": default})
+
+
+@pytest.fixture
+def native(server_url, namespace):
+    loads.clear()
+    with Client.from_url(server_url, namespace=namespace) as client, with_tenants():
+        yield client
+
+
+def page(number: int) -> str:
+    loads.append(f"{translation.get_language()} {timezone.get_current_timezone()} {current()}")
+    return loads[-1]
+
+
+STATES = {
+    "language": (translation.override, ["de", "fr"]),
+    "zone": (timezone.override, ["Asia/Tokyo", "Europe/Paris"]),
+    "tenant": (tenant, ["acme", "globex"]),
+}
+each_state = pytest.mark.parametrize(("select", "names"), STATES.values(), ids=STATES)
+
+
+def pages(cached, select, names):
+    return [select(name)(cached)(1) for name in names]
+
+
+@each_state
+def test_each_visitor_gets_their_own_result_and_one_invalidation_reaches_all(native, select, names):
+    cached = native.cache("pages", beta=0).cached()(page)
+    found = pages(cached, select, names * 2)
+    assert all(name in text for name, text in zip(names * 2, found, strict=True))
+    assert len(loads) == 2
+    cached.invalidate(1)
+    assert pages(cached, select, names) == loads[2:]
+
+
+@each_state
+@pytest.mark.parametrize("is_complete", [True, False], ids=["complete key", "without the digest"])
+def test_visitors_share_one_result(native, monkeypatch, select, names, is_complete):
+    if not is_complete:
+        monkeypatch.setattr(decorator, "audience", lambda _: None)
+    cached = native.cache("pages", beta=0).cached(complete_key=is_complete)(page)
+    assert pages(cached, select, names) == loads * 2
+
+
+@pytest.mark.parametrize(
+    ("default", "languages", "count"),
+    [("en-us", [None, "en", "en-us"], 1), ("de", ["de", None], 2)],
+)
+def test_command_warms_the_default_language_and_zone(native, default, languages, count):
+    cached = native.cache("pages", beta=0).cached()(page)
+    with override_settings(LANGUAGE_CODE=default), translation.override(default):
+        cached(1)
+        with timezone.override(timezone.get_default_timezone_name()):
+            pages(cached, translation.override, languages)
+    assert len(loads) == count
+
+
+@pytest.mark.parametrize("local", [Local(), Local(thread_critical=True), threading.local()])
+def test_active_value_is_read_as_django_reads_it(local):
+    module = types.ModuleType("active")
+    module._active = local
+    read = functools.partial(undocumented.active_in, module)
+    assert read() is None
+    local.value = "de"
+    with ThreadPoolExecutor(1) as thread:
+        in_thread = thread.submit(
+            copy_context().run, lambda: (read(), getattr(local, "value", None))
+        )
+    assert read() == "de"
+    assert len({*in_thread.result()}) == 1
+
+
+def test_key_function_may_call_a_cached_function(native):
+    cached = native.cache("pages").cached()(page)
+    with with_tenants(lambda key, *_: cached(0) and key):
+        assert cached(1) == cached(1)
+    assert len(loads) == 2
+
+
+@pytest.mark.parametrize("write", ["set", "set_many", "write_through", "get", "behind"])
+def test_written_value_serves_only_its_tenant_in_every_language(native, write):
+    cache = native.cache("pages", beta=0, shards=int(write == "behind"))
+    cached = cache.cached("page:{number}")(page)
+    writes = {
+        "set": lambda key: cache.set(key, "written"),
+        "set_many": lambda key: cache.set_many({key: "written"}),
+        "write_through": lambda key: cache.write_through(key, "written", lambda _: None),
+        "get": lambda key: cache.get(key, lambda: "written"),
+        "behind": lambda key: cache.behind(len, gate=None, auto_flush=False).set(key, "written"),
+    }
+    with tenant("acme"):
+        writes[write](cached.key(1))
+    with translation.override("de"):
+        assert pages(cached, tenant, ["globex", "acme"]) == [*loads, "written"]
+
+
+def test_background_load_in_another_tenant_is_discarded(native):
+    cache = native.cache("pages", ttl=600, stale=600)
+    cached = cache.cached()(page)
+    with tenant("acme"):
+        first = cached(1)
+        cache.invalidate(cached.key(1), hard=False)
+        assert cached(1) == first
+        until_sync(lambda: cache.stats()["failed"])
+        assert cached(1) == first
+        assert cache.cached(stale=0)(page).entry(1).status == "loaded"  # That is the advice.
+    assert loads == [first] * 2
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("in_thread", [True, False])
+async def test_async_call_and_write_find_their_tenant(server_url, namespace, in_thread):
+    async def request(name, action):
+        async with ThreadSensitiveContext():
+            if in_thread:
+                await sync_to_async(setattr)(local, "tenant", name)
+            with variable.set("public" if in_thread else name):
+                return await action()
+
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("pages", beta=0)
+
+        @cache.cached()
+        async def name() -> str:
+            return await sync_to_async(current)()
+
+        with with_tenants(thread_local_keys=in_thread):
+            assert [await request(each, name) for each in "abab"] == [*"abab"]
+            await request("a", lambda: cache.set(name.key(), "written"))
+            assert [await request(each, name) for each in "ba"] == ["b", "written"]
