@@ -9,14 +9,10 @@ import sqlalchemy as sa
 
 import fencepost
 from compat.calls import answer_calls
+from compat.prices import PRICES, Price, price
 from fencepost import Client
 from fencepost.jobs import Backoff, outbox
 from fencepost.sql.gate import SqlGate
-
-
-@dataclass
-class Price:
-    cents: int
 
 
 @dataclass
@@ -25,11 +21,6 @@ class Cart:
 
 
 LINES = {"total": Decimal("1.50"), "ids": (1, 2)}
-PRICES = {}
-
-
-def price(product: int, region: str = "eu") -> Price:
-    return Price(PRICES[product])
 
 
 class Site:
@@ -50,6 +41,8 @@ class Site:
         outbox.create_tables(self.engine)
 
         self.cached_price = client.cache("prices", beta=0).cached()(price)
+        self.offers = client.cache("offers", beta=0)
+        self.offer = self.offers.cached(lambda product, region: f"offer:{product}")(price)
         self.drafts = client.cache("drafts", shards=2)
         self.writer = self.drafts.behind(self._save, gate=self.gate)
         self.carts = client.cache("carts", type=Cart, shards=1)
@@ -104,6 +97,18 @@ class Site:
 
     def clear(self):
         self.cached_price.clear()
+
+    def offered(self, product, region, source):
+        PRICES[product] = source
+        return self.offer(product, region).cents
+
+    def change_offer(self, how, product):
+        if how == "set":
+            self.offers.set(self.offer.key(product), Price(1))
+        elif how == "clear":
+            self.offer.clear()
+        else:
+            self.offer.invalidate(product)
 
     def _save(self, batch):
         with self.engine.begin() as connection:

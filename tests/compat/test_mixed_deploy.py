@@ -69,6 +69,18 @@ def test_cached_function_shares_its_results_and_invalidations(pair):
     assert (first.price(7, source=400), second.price(7, source=401)) == (400, 400)
 
 
+def test_changes_reach_the_results_of_a_key_function_in_both_releases(pair):
+    def offers(source):
+        return [site.offered(7, region, source) for site in pair for region in ("eu", "us")]
+
+    assert offers(100) == [100] * 4
+    for how, expected in ("invalidate", 200), ("clear", 300), ("set", 1):
+        pair[1].change_offer(how, 7)
+        assert offers(400 if how == "set" else expected) == [expected] * 4
+    pair[0].change_offer("clear", 7)
+    assert offers(500) == [500] * 4
+
+
 def test_write_behind_saves_the_last_value_of_either_release(pair, database):
     first, second = pair
     first.write("a", "first")
