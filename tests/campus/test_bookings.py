@@ -86,7 +86,8 @@ async def test_seat_holders_are_told_of_a_new_time_or_place(each_database):
         await api.patch(url, json={"starts_at": "2199-01-01T12:00:00Z"})
         await api.post(dismiss, data=Forms(page).forms[dismiss])  # That page lacks the new time.
         assert await notices() == {1}
-        assert "<bdi>Hall</bdi>" in (await api.get("/seats")).text  # Both changes are visible.
+        both = (await api.get("/seats")).text
+        assert ("in another place" in both, "Hall" in both) == (True, False)
         await submit(api, dismiss)
         assert await notices() == {0}
 
@@ -96,6 +97,22 @@ async def test_seat_holders_are_told_of_a_new_time_or_place(each_database):
             await api.delete(deleted)
             await api.put(f"{url}/seats/ada")
             assert await notices() == {0}
+
+
+async def test_notice_for_a_reminder_ends_with_that_reminder(each_database):
+    async with open_app(each_database) as api:
+        url, rule = f"/api/activities/{await make(api)}", {"zone": "UTC", "days": 0, "at": "00:00"}
+        await sign_in(as_browser(api))
+        for method, path, body, count in (
+            ("PUT", "/reminders/ada", rule, 0),
+            ("PATCH", "", {"place": "Hall"}, 1),
+            ("PUT", "/reminders/ada", rule, 1),
+            ("DELETE", "/reminders/ada", None, 0),
+            ("PUT", "/reminders/ada", rule, 0),
+        ):
+            (await api.request(method, url + path, json=body)).raise_for_status()
+            for page in ("/", "/seats"):
+                assert (await api.get(page)).text.count("has moved to") == count
 
 
 async def test_seat_page_claims_only_the_seat_that_the_visitor_has(api):
@@ -111,7 +128,10 @@ async def test_seat_page_claims_only_the_seat_that_the_visitor_has(api):
         ("PUT", "ada/confirmation", confirmed),
     ):
         await api.request(method, f"/api/activities/{item}/seats/{path}")
-        pages = [await api.get(f"/activities/{item}/seat?notice={name}") for name in NOTICES]
+        pages = []
+        for name in NOTICES:
+            api.cookies.set(f"campus_notice_{name}", "1")  # As after a redirect.
+            pages.append(await api.get(f"/activities/{item}/seat?notice={name}"))
         assert {claim for claim in claims for page in pages if claim in page.text} == expected
 
 

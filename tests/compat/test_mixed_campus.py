@@ -53,9 +53,29 @@ async def test_both_releases_show_and_dismiss_a_cancellation_without_a_title(rel
         await sign_in(as_browser(api))
         for path in ("/", "/seats"):
             page = (await api.get(path)).text
-            assert page.count("so your seat is cancelled") == 2
+            assert page.count("your seat is cancelled") == 2
             assert "Insult" not in page
     await submit(old, f"/activities/{items[1]}/dismiss")
     assert await titles(new) == {items[0]: ""}
     await submit(new, f"/activities/{items[0]}/dismiss")
     assert await titles(old) == {}
+
+
+async def test_both_releases_read_the_notices_and_blocks_of_this_source(releases):
+    old, new = releases
+    item = await make(old, place="Insult")
+    url, rule = f"/api/activities/{item}", {"zone": "UTC", "days": 0, "at": "00:00"}
+    (await old.put(f"{url}/seats/ada")).raise_for_status()
+    (await old.put(f"{url}/reminders/bob", json=rule)).raise_for_status()
+    campus(new).authors.set_blocked("ada", True)  # This stores an empty name.
+    for editor, place in ((new, "Hall"), (old, "Roof")):
+        (await editor.patch(url, json={"place": place})).raise_for_status()
+        for api in releases:
+            await sign_in(as_browser(api))
+            for path in ("/", "/seats"):
+                page = (await api.get(path)).text
+                assert (page.count("has moved to"), "Insult" in page) == (1, False)
+            assert ">ada</bdi>" in (await api.get(f"/activities/{item}/seat")).text
+    (await new.delete(url)).raise_for_status()
+    for api in releases:
+        assert len((await api.get("/api/users/bob/cancellations")).json()["items"]) == 1

@@ -255,7 +255,7 @@ class Activities:
         Args:
             new: The activity's fields.
             request_id: An idempotency key. Repeating it returns the first activity, if that still
-                exists and has not been edited.
+                exists, has not been edited and has the same organiser.
             organiser: The verified user who may edit the activity, if any.
         """
         created = datetime.now(UTC).replace(microsecond=0)
@@ -264,7 +264,8 @@ class Activities:
         def work(connection: Connection) -> Activity:
             if request_id and not (attempt := guards.once(connection, key)):
                 first = _find(connection, int(attempt.result or 0))
-                if first is not None and vars(new).items() <= vars(first).items():
+                same = {**vars(new), "organiser": organiser}
+                if first is not None and same.items() <= vars(first).items():
                     return first
             activity = _insert(connection, new, created, organiser)
             if request_id:
@@ -307,8 +308,8 @@ class Activities:
     ) -> Activity | None:
         """Update an activity and return the result, or None if it does not exist.
 
-        A new start or place gives each seat holder a notice. A start without ``ends_at`` moves the
-        end equally. ``shown`` is as in ``edits.merge``.
+        A new start or place gives a notice to each user with a seat or reminder. A start without
+        ``ends_at`` moves the end equally. ``shown`` is as in ``edits.merge``.
 
         Raises:
             Problem: The capacity is below the reserved seats, or the end is invalid (422).
@@ -332,7 +333,7 @@ class Activities:
                     _set_optional(connection, activity_id, name, edited[name])
             new = replace(old, **edited)
             if (new.starts_at, new.place) != (old.starts_at, old.place):
-                seats.record_change(connection, activity_id, old.place, old.starts_at)
+                seats.record_change(connection, activity_id, new.place, old.place, old.starts_at)
             if "capacity" in edited:
                 seats.check_capacity(connection, activity_id)
             self.changed(connection, activity_id)

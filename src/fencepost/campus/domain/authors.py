@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import delete, select
+from sqlalchemy import delete, or_, select
 
-from fencepost.campus.domain.booking_tables import people
-from fencepost.campus.domain.tables import activities, once
+from fencepost.campus.domain.booking_tables import cancellations, people
+from fencepost.campus.domain.tables import activities, once, reminders, seats
 from fencepost.sql.dialects import insert_if_absent
 from fencepost.sql.transactions import transact
 
@@ -17,16 +18,26 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine
 
 _LIST_LIMIT: Final = 100
+_ADDRESS: Final = re.compile(r"\S@\S")
+
+
+def public_name(name: str | None) -> str:
+    """Return a name that others may see, or an empty string if it contains an email address."""
+    return name if name and not _ADDRESS.search(name) else ""
 
 
 @dataclass(frozen=True)
 class Author:
-    """A user's stored name, the ``id`` and ``title`` of their latest activities, and their block."""
+    """A user's stored name, the ``id`` and ``title`` of their latest activities, and their block.
+
+    ``is_known`` is whether any table has the user. Likes are not included, as SQL can lack them.
+    """
 
     user: str
-    name: str | None
+    name: str
     posts: list[Any]
     is_blocked: bool
+    is_known: bool
 
 
 class Authors:
@@ -43,20 +54,19 @@ class Authors:
         name = select(people.c.name).filter_by(user_id=user)
         posts = select(activities.c.id, activities.c.title).filter_by(organiser=user)
         latest = posts.order_by(activities.c.id.desc()).limit(_LIST_LIMIT)
+        tables = (people, seats, reminders, cancellations)
+        has_row = or_(*(select(table).filter_by(user_id=user).exists() for table in tables))
 
         def work(connection: Connection) -> Author:
-            return Author(
-                user=user,
-                name=connection.scalar(name),
-                posts=list(connection.execute(latest)),
-                is_blocked=_is_blocked(connection, user),
-            )
+            found, blocked = list(connection.execute(latest)), is_blocked(connection, user)
+            is_known = bool(found or blocked or connection.scalar(select(has_row)))
+            return Author(user, public_name(connection.scalar(name)), found, blocked, is_known)
 
         return transact(self._engine, work, write=False)
 
     def is_blocked(self, user: str) -> bool:
         """Return whether an administrator has blocked the user."""
-        return transact(self._engine, lambda connection: _is_blocked(connection, user), write=False)
+        return transact(self._engine, lambda connection: is_blocked(connection, user), write=False)
 
     def blocks(self) -> tuple[dict[str, str | None], int]:
         """Return the names of blocked users by id, and the number of blocks of unknown users."""
@@ -64,7 +74,9 @@ class Authors:
         def work(connection: Connection) -> tuple[dict[str, str | None], int]:
             markers = set(connection.scalars(select(once).where(once.c.name.like("blocked:%"))))
             names = dict.fromkeys(connection.scalars(select(activities.c.organiser).distinct()))
-            names |= {row.user_id: row.name for row in connection.execute(select(people))}
+            names |= {
+                row.user_id: public_name(row.name) for row in connection.execute(select(people))
+            }
             found = {user: names[user] for user in names if user and _marker(user) in markers}
             return found, len(markers) - len(found)
 
@@ -76,13 +88,16 @@ class Authors:
         def work(connection: Connection) -> None:
             if blocked:
                 insert_if_absent(connection, once, {"name": _marker(user)})
+                # The list of blocks finds an id through this row.
+                insert_if_absent(connection, people, {"user_id": user, "name": ""})
             else:
                 connection.execute(delete(once).filter_by(name=_marker(user)))
 
         transact(self._engine, work, write=True)
 
 
-def _is_blocked(connection: Connection, user: str) -> bool:
+def is_blocked(connection: Connection, user: str) -> bool:
+    """Return whether the user is blocked, in the caller's transaction."""
     return connection.scalar(select(once).filter_by(name=_marker(user))) is not None
 
 

@@ -12,16 +12,16 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import case, delete, func, insert, select
+from sqlalchemy import delete, func, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
 
 from fencepost._core.keys import cache_keys, cache_prefix
 from fencepost._core.text import printable
-from fencepost.campus.domain.authors import Authors
+from fencepost.campus.domain.authors import Authors, is_blocked, public_name
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.catalogue import CACHE_LIMITS
-from fencepost.campus.domain.seats import ChangeNotice, changes_of, dismiss_change
+from fencepost.campus.domain.seats import ChangeNotice, changes_of, dismiss_change, users_to_notify
 from fencepost.campus.domain.tables import USER_MAX, activities, seats
 from fencepost.campus.logs import first_line, log
 from fencepost.errors import FencepostError
@@ -48,7 +48,7 @@ _ALL: Final = "all"
 
 @dataclass(frozen=True)
 class Cancellation:
-    """A deleted activity for which a user had a seat. See ``record_cancellation`` for the title."""
+    """A deleted activity with a user's seat or reminder. ``record_cancellation`` sets the title."""
 
     activity_id: int
     title: str
@@ -66,18 +66,18 @@ class Member:
 
 
 def record_cancellation(connection: Connection, activity_id: int, by: str | None) -> None:
-    """Notify the seat holders of a locked activity, in the transaction that deletes it.
+    """Notify the users with a seat or reminder, in the transaction that deletes a locked activity.
 
-    The title is left empty unless ``by`` is the organiser, because it may be why the post had to go.
+    The title may be why the post had to go. It is left empty unless ``by`` is the organiser, and is
+    not blocked.
     """
     now = datetime.now(UTC)
-    title = case((activities.c.organiser == by, activities.c.title), else_="")
-    holders = (
-        select(seats.c.user_id, activities.c.id, title, activities.c.starts_at)
-        .join_from(seats, activities)
-        .where(activities.c.id == activity_id)
-    )
-    connection.execute(insert(cancellations).from_select(list(cancellations.c), holders))
+    if users := users_to_notify(connection, activity_id):
+        old = connection.execute(select(activities).filter_by(id=activity_id)).one()
+        keeps_title = old.organiser == by and not (by and is_blocked(connection, by))
+        title = old.title if keeps_title else ""
+        notice = {"activity_id": activity_id, "title": title, "starts_at": old.starts_at}
+        connection.execute(insert(cancellations), [{**notice, "user_id": user} for user in users])
     expired = cancellations.c.starts_at < now - _KEPT_AFTER_START
     connection.execute(delete(cancellations).where(expired))
 
@@ -106,9 +106,9 @@ class Bookings:
         counts = await _for_board(self._counts, ",".join(map(str, ids)), load, cached)
         return dict(zip(ids, counts or (), strict=False))
 
-    async def member(self, user: str | None, *, cached: bool) -> Member:
-        """Return a visitor's part of the board, which is empty if SQL is unavailable."""
-        return await _for_board(self._members, user, self._load_member, cached) or Member()
+    async def member(self, user: str | None, *, cached: bool) -> Member | None:
+        """Return a user's part of the board, or None without a user or if SQL is unavailable."""
+        return await _for_board(self._members, user, self._load_member, cached)
 
     async def member_changed(self, user: str) -> None:
         """Make the board show a change of one user's seats or notices."""
@@ -158,7 +158,7 @@ class Bookings:
 
         def work(connection: Connection) -> None:
             if connection.scalar(select(has_seat | has_posted)):
-                row = {"user_id": user, "name": printable(name)[:USER_MAX]}
+                row = {"user_id": user, "name": printable(public_name(name))[:USER_MAX]}
                 connection.execute(upsert(connection, people, ["user_id"], ["name"]), row)
 
         write = asyncio.to_thread(transact, self._engine, work, write=True)
@@ -190,8 +190,8 @@ class Bookings:
         since = datetime.now(UTC) - _KEPT_AFTER_START
         query = select(seats.c.activity_id, seats.c.state, seats.c.until).join(activities)
         query = query.where(seats.c.user_id == user, activities.c.starts_at >= since)
-        own, is_blocked = [*map(tuple, self._rows(query))], Authors(self._engine).is_blocked(user)
-        return Member(self._load_notices(user), self._load_changes(user), own, is_blocked)
+        own, blocked = [*map(tuple, self._rows(query))], Authors(self._engine).is_blocked(user)
+        return Member(self._load_notices(user), self._load_changes(user), own, blocked)
 
     def _load_changes(self, user: str) -> list[ChangeNotice]:
         since = datetime.now(UTC) - _KEPT_AFTER_START

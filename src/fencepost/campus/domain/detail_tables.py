@@ -24,13 +24,14 @@ descriptions = Table(
     Column("description", String(DESCRIPTION_MAX), nullable=False),
 )
 
-# One row for each seat at the latest change of time or place, until its holder dismisses the notice.
+# One row for each user who had a seat or reminder at the latest change of time or place, until that
+# user dismisses the notice.
 changes = Table(
     "campus_changes",
     metadata,
     Column("activity_id", ForeignKey(activities.c.id, ondelete="CASCADE"), primary_key=True),
     Column("user_id", exact_string(USER_MAX), primary_key=True),
-    Column("hold", exact_string(16), nullable=False),  # The notice ends with this seat.
+    Column("hold", exact_string(16), nullable=False),  # The user's seat, or empty without one.
     Column("change_id", exact_string(16), nullable=False),  # The id that a dismissal compares.
     Column("old_place", String(TEXT_MAX), nullable=False),
     Column("old_starts_at", UtcDateTime, nullable=False),

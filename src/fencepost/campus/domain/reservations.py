@@ -169,7 +169,9 @@ class Reservations:
     async def drop_rule(self, activity_id: int, user: str) -> bool:
         """Cancel a user's reminder, and return whether there was one."""
         # The job stays scheduled and reminds any remaining users.
-        return await self._write(seats.drop_rule, activity_id, user)
+        found = await self._write(seats.drop_rule, activity_id, user)
+        await self.bookings.member_changed(user)
+        return found
 
     async def rule(self, activity_id: int, user: str) -> ReminderRule | None:
         """Return the user's reminder for an activity, if any."""
@@ -190,7 +192,7 @@ class Reservations:
             outbox.add(connection, self.remind.at(_schedulable(due)), activity_id)
 
     def removed(self, connection: Connection, activity_id: int, by: str | None) -> None:
-        """End the reminder job and notify seat holders, in the transaction that deletes an activity."""
+        """End the reminder job and write the notices, in the transaction that deletes an activity."""
         if seats.update_next_due(connection, activity_id) is not None:
             # The job runs immediately, finds no activity and cancels itself.
             outbox.add(connection, self.remind.after(seconds=0), activity_id)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 from typing import Any, Final
 
-from sqlalchemy import Connection, and_, delete, func, insert, or_, select, union, update
+from sqlalchemy import Connection, Select, and_, delete, func, insert, or_, select, union, update
 
 from fencepost._core.iterables import batches
 from fencepost._core.keys import unescape
@@ -34,6 +34,17 @@ from fencepost.sql.dialects import insert_ignoring, upsert
 HELD, TAKEN = "held", "taken"
 _LISTED_AFTER_START: Final = timedelta(hours=12)
 _LIST_LIMIT: Final = 100
+_ELSEWHERE: Final = "another place"
+"""Stored instead of a replaced place, which may have been offensive. 2.0.0 prints this text."""
+_NOTICE_APPLIES: Final = or_(
+    select(seats)
+    .filter_by(activity_id=changes.c.activity_id, user_id=changes.c.user_id, hold=changes.c.hold)
+    .exists(),
+    select(reminders)
+    .filter_by(activity_id=changes.c.activity_id, user_id=changes.c.user_id)
+    .exists(),
+)
+"""A change notice lasts while its user has the same seat, or a reminder."""
 
 
 @dataclass(frozen=True)
@@ -167,6 +178,12 @@ def expired_holds(connection: Connection, before: datetime, limit: int) -> list[
     return list(connection.execute(query.order_by(seats.c.until).limit(limit)))
 
 
+def _reserved_by(user: str) -> Select[Any]:
+    """Select the ids of the activities for which a user has a seat or reminder."""
+    ids = (select(table.c.activity_id).filter_by(user_id=user) for table in (seats, reminders))
+    return select(union(*ids).subquery())
+
+
 def seats_of(connection: Connection, user: str) -> list[Any]:
     """Return the current activities for which a user has a seat or reminder, soonest first.
 
@@ -175,10 +192,6 @@ def seats_of(connection: Connection, user: str) -> list[Any]:
     """
     table = activities.c
     now = datetime.now(UTC)
-    reserved = union(
-        select(seats.c.activity_id).where(seats.c.user_id == user),
-        select(reminders.c.activity_id).where(reminders.c.user_id == user),
-    ).subquery()
     query = (
         select(table.id, table.title, table.place, table.starts_at, table.capacity)
         .add_columns(seats.c.state, seats.c.until, reminders.c.zone, reminders.c.days)
@@ -188,7 +201,7 @@ def seats_of(connection: Connection, user: str) -> list[Any]:
         .outerjoin(
             reminders, and_(reminders.c.activity_id == table.id, reminders.c.user_id == user)
         )
-        .where(table.id.in_(select(reserved)))
+        .where(table.id.in_(_reserved_by(user)))
         .where(or_(table.starts_at > now - _LISTED_AFTER_START, ends.c.ends_at > now))
         .order_by(table.starts_at, table.id)
         .limit(_LIST_LIMIT)
@@ -214,6 +227,8 @@ def set_rule(connection: Connection, activity_id: int, user: str, rule: Reminder
     _require_upcoming(starts_at)
     if rule.requested(starts_at) > starts_at:
         raise invalid({"at": "the activity starts before then; choose an earlier time"})
+    own = delete(changes).filter_by(activity_id=activity_id, user_id=user)
+    connection.execute(own.where(~_NOTICE_APPLIES))  # The reminder must not revive an ended notice.
     values = {"activity_id": activity_id, "user_id": user, **vars(rule)}
     key = ["activity_id", "user_id"]
     connection.execute(upsert(connection, reminders, key, ["zone", "days", "at"]), values)
@@ -357,7 +372,7 @@ def delete_outbox_row(connection: Connection, number: int) -> None:
 
 @dataclass(frozen=True)
 class ChangeNotice:
-    """An activity's current time and place, and those that the seat holder last knew."""
+    """An activity's current time and place, and those that the user last knew."""
 
     activity_id: int
     change_id: str
@@ -368,34 +383,35 @@ class ChangeNotice:
     old_starts_at: datetime
 
 
+def users_to_notify(connection: Connection, activity_id: int) -> dict[str, str]:
+    """Return the users with a seat or reminder, each with the seat's hold id or an empty string."""
+    reminded = select(reminders.c.user_id).filter_by(activity_id=activity_id)
+    holders = select(seats.c.user_id, seats.c.hold).filter_by(activity_id=activity_id)
+    users = dict.fromkeys(connection.scalars(reminded), "")
+    return users | {row.user_id: row.hold for row in connection.execute(holders)}
+
+
 def record_change(
-    connection: Connection, activity_id: int, old_place: str, old_starts_at: datetime
+    connection: Connection, activity_id: int, place: str, old_place: str, old_starts_at: datetime
 ) -> None:
-    """Notify the seat holders of a locked activity.
+    """Notify the users with a seat or reminder of a locked activity, which is now at ``place``.
 
     A notice that was not dismissed is replaced, but keeps its old values. Otherwise a change of the
     place would hide an earlier change of the time.
     """
-    moved = or_(
-        changes.c.old_place != activities.c.place, changes.c.old_starts_at != activities.c.starts_at
-    )
+    moved = or_(changes.c.old_place != place, changes.c.old_starts_at != activities.c.starts_at)
     query = select(changes).join(activities).where(activities.c.id == activity_id, moved)
     unseen = {
-        (row.user_id, row.hold): {"old_place": row.old_place, "old_starts_at": row.old_starts_at}
-        for row in connection.execute(query)
+        row.user_id: (row.old_place, row.old_starts_at)
+        for row in connection.execute(query.where(_NOTICE_APPLIES))
     }
     connection.execute(delete(changes).filter_by(activity_id=activity_id))
-    notice = {
-        "activity_id": activity_id,
-        "change_id": secrets.token_hex(8),
-        "old_place": old_place,
-        "old_starts_at": old_starts_at,
-    }
-    holders = select(seats.c.user_id, seats.c.hold).filter_by(activity_id=activity_id)
-    rows = [
-        {**notice, "user_id": user, "hold": hold, **unseen.get((user, hold), {})}
-        for user, hold in connection.execute(holders)
-    ]
+    notice = {"activity_id": activity_id, "change_id": secrets.token_hex(8)}
+    rows = []
+    for user, hold_id in users_to_notify(connection, activity_id).items():
+        where, when = unseen.get(user, (old_place, old_starts_at))
+        old = {"old_place": place if where == place else _ELSEWHERE, "old_starts_at": when}
+        rows.append({**notice, "user_id": user, "hold": hold_id, **old})
     if rows:
         connection.execute(insert(changes), rows)
 
@@ -404,17 +420,13 @@ def changes_of(
     connection: Connection, user: str, since: datetime, limit: int
 ) -> list[ChangeNotice]:
     """Return a user's notices whose old or new start is after ``since``, soonest first."""
-    same_seat = and_(
-        changes.c.activity_id == seats.c.activity_id,
-        changes.c.user_id == seats.c.user_id,
-        changes.c.hold == seats.c.hold,
-    )
     query = (
         select(changes.c.activity_id, changes.c.change_id)
         .add_columns(activities.c.title, activities.c.place, activities.c.starts_at)
         .add_columns(changes.c.old_place, changes.c.old_starts_at)
-        .select_from(seats.join(activities).join(changes, same_seat))
-        .where(seats.c.user_id == user)
+        .select_from(changes.join(activities))
+        .where(changes.c.activity_id.in_(_reserved_by(user)))  # The changes have no index by user.
+        .where(changes.c.user_id == user, _NOTICE_APPLIES)
         .where(or_(activities.c.starts_at > since, changes.c.old_starts_at > since))
         .order_by(activities.c.starts_at, activities.c.id)
         .limit(limit)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -25,6 +26,7 @@ from starlette.responses import Response
 
 from fencepost.campus.api.monitoring import hot_report
 from fencepost.campus.domain.activities import Activity, EditConflict, ScheduleCursor, digest
+from fencepost.campus.domain.bookings import Member, optional
 from fencepost.campus.problems import KINDS, Problem, to_problem
 from fencepost.campus.service import Card, Page
 from fencepost.campus.web import forms, fragments, render
@@ -39,21 +41,17 @@ from fencepost.campus.web.request import (
     read_activity_form,
     redirect,
     require_access,
+    require_existing_times,
+    resume,
 )
 from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import LikeStatus
 
 _CONFLICT: Final = "this has meanwhile been changed to “{}”. Save again to replace it with yours"
 _TIMES: Final = ("starts_at", "ends_at")
+_PUBLIC_PAGE: Final = re.compile(r"/(activities/\d+)?([?#]|$)")
 PAGE_SIZE: Final = 10
 PULSE_MAX: Final = 200
-NOTICES: Final = {
-    "created": "Your activity is on the board.",
-    "changed": "Your changes were saved.",
-    "deleted": "The activity was deleted.",
-    "signed-in": "You are signed in.",
-    "signed-out": "Signed out.",
-}
 SIGN_IN_REASONS: Final = {  # These appear in the form, because a phone scrolls past the notices.
     "sign-in-first": "Sign in to open that page.",
     "name-first": "Sign in to like an activity.",
@@ -83,6 +81,7 @@ async def _bookings(visit: Visit, feed: Page) -> dict[str, Any]:
         bookings.counts([card.activity.id for card in feed.cards], cached=cached),
         bookings.member(visit.name if visit.may_read else None, cached=cached),
     )
+    member = member or Member()
     now = datetime.now(UTC)
     own = {item: state for item, state, until in member.seats if until is None or until > now}
     return {"reserved": reserved, "own_seats": own, **vars(member)}
@@ -92,14 +91,14 @@ async def render_board(
     visit: Visit,
     *,
     position: ListPosition = BOARD,
-    notice: str = "",
+    reason: str = "",
     next_page: str = "",
     **reply: Any,
 ) -> Response:
     """Render a whole page.
 
-    ``next_page`` is where sign-in leads. ``reply`` has the ``status``, ``draft``, ``errors`` and
-    ``problem`` of a rejected form.
+    ``reason`` is why the visitor should sign in, and ``next_page`` is where that leads. ``reply`` has
+    the ``status``, ``draft``, ``errors`` and ``problem`` of a rejected form.
     """
     reply = {"draft": {}, "errors": {}} | reply
     may_read = visit.may_read
@@ -107,14 +106,15 @@ async def render_board(
     template = "board.html" if position.path == "/" else "likes.html"
     if position.activity_id:
         template = "activity.html" if may_read else "board.html"
+    next_page = local_page(next_page or ("" if position == BOARD else position.url()))
     return visit.reply(
         template,
         feed=feed,
         has_calendar=has_calendar(),
-        next_page=local_page(next_page or ("" if position == BOARD else position.url())),
+        next_page=next_page,
+        public_page=next_page if _PUBLIC_PAGE.match(next_page) else "/",
         position=position,
-        notice=NOTICES.get(notice, ""),
-        reason=SIGN_IN_REASONS.get(notice, ""),
+        reason=reason,
         **await _bookings(visit, feed) | reply,
     )
 
@@ -124,8 +124,8 @@ async def home(request: Request) -> Response:
     position = ListPosition.read(request.query_params, route_path(request.scope))
     next_page = request.query_params.get("next")  # A guest asks for the sign-in form with it.
     visit = load_visit(request, public=position.path == "/" and next_page is None)
-    if next_page and visit.campus.settings.public and visit.may_read:
-        return redirect(request, local_page(next_page) or "/")  # Another tab has signed in.
+    if next_page and visit.name and visit.may_read:
+        return resume(request, local_page(next_page) or "/")  # Another tab has signed in.
     return await _show(visit, position)
 
 
@@ -140,11 +140,9 @@ async def activity_page(request: Request) -> Response:
 
 async def _show(visit: Visit, position: ListPosition) -> Response:
     query = visit.request.query_params
-    notice = query.get("notice", "")
-    if visit.guest and notice != "signed-out":  # A shared link can carry a member's notice.
-        notice = ""
+    reason = SIGN_IN_REASONS.get(query.get("notice", ""), "")
     return await render_board(
-        visit, position=position, notice=notice, next_page=query.get("next", "")
+        visit, position=position, reason=reason, next_page=query.get("next", "")
     )
 
 
@@ -158,10 +156,11 @@ async def more(request: Request) -> Response:
 
 
 async def pulse(request: Request) -> Response:
-    """Answer a page's poll with changed like buttons and deleted cards.
+    """Answer a page's poll with changed like buttons, cards and notices, and with deleted cards.
 
-    Each card sends its displayed state in ``seen``. A page from before a sign-in or sign-out in
-    another tab is reloaded, because it shows the wrong name and its forms no longer work.
+    The page sends what it displays: ``seen`` for each like button, ``shown`` for each activity and
+    ``known`` for each notice. A page from before a sign-in or sign-out in another tab is
+    reloaded, because it shows the wrong name and its forms no longer work.
     """
     visit = require_access(request)
     page_token = request.headers.get("x-csrf")
@@ -172,30 +171,53 @@ async def pulse(request: Request) -> Response:
         and page_token != visit.campus.sessions.csrf(visit.session)
     ):
         return Response(status_code=204, headers={"HX-Refresh": "true"})
-    seen: dict[int, str] = {}
-    for text in request.query_params.getlist("seen")[:PULSE_MAX]:
-        seen[forms.number(text.partition(".")[0], "seen")] = text
-    activities = visit.campus.activities
-    load = activities.get_many
+    query = request.query_params
+    seen, shown = _by_activity(request, "seen"), _by_activity(request, "shown")
+    activities, bookings = visit.campus.activities, visit.campus.reservations.bookings
     try:
-        statuses = await visit.campus.statuses(seen, visit.name)
+        statuses, cached = await visit.campus.statuses(seen | shown, visit.name), True
     except FencepostError as error:
         to_problem(error)
-        statuses, load = {}, activities.get_uncached
+        statuses, cached = {}, False
+    load = activities.get_many if cached else activities.get_uncached
+    current = await optional("reading the shown activities", load(shown)) if shown else None
+    edited = [each for each in (current or {}).values() if fragments.shown(each) != shown[each.id]]
     changed = [
         item for item, state in seen.items() if state != fragments.seen(item, statuses.get(item))
     ]
+    changed += [each.id for each in edited if each.id in seen and each.id not in changed]
     # An activity without a status may be deleted, even if it was already shown as unknown.
-    to_check = [*changed, *(item for item in seen if item not in statuses)]
+    to_check = [*changed, *(item for item in seen | shown if item not in statuses)]
     existing = await load(to_check) if to_check else {}
     cards = [Card(existing[item], statuses.get(item)) for item in changed if item in existing]
     gone = [item for item in dict.fromkeys(to_check) if item not in existing]
-    if not cards and not gone:
-        return Response(status_code=204)
-    position = ListPosition.read(request.query_params)
-    if position.activity_id in gone:
+    position = ListPosition.read(query)
+    # Outside a list, the rest of the page depends on the activity too.
+    if (edited or gone) and (position.activity_id or "reloads" in query):
         return Response(status_code=204, headers={"HX-Refresh": "true"})
-    return visit.reply("_updates.html", cards=cards, gone=gone, position=position)
+    member = await bookings.member(visit.name if "known" in query else None, cached=cached)
+    known = set(query.getlist("known")) - {""}
+    if member and known == set(map(fragments.notice_id, [*member.cancelled, *member.changed])):
+        member = None
+    if not (cards or gone or edited or member):
+        return Response(status_code=204)
+    reserved = await bookings.counts([each.id for each in edited], cached=cached)
+    updates: dict[str, Any] = {"cards": cards, "gone": gone, "edited": edited, "member": member}
+    return visit.reply("_poll.html", **updates, reserved=reserved, position=position)
+
+
+def _by_activity(request: Request, name: str) -> dict[int, str]:
+    """Return the values of a poll's parameter, by the activity id that each begins with."""
+    values = request.query_params.getlist(name)[:PULSE_MAX]
+    return {forms.number(text.partition(".")[0], name): text for text in values}
+
+
+async def show_gone(visit: Visit) -> Response:
+    """Show that an activity does not exist, with the visitor's notice of its deletion."""
+    bookings, activity_id = visit.campus.reservations.bookings, visit.request.path_params["id"]
+    member = await bookings.member(visit.name, cached=False) or Member()
+    cancelled = [each for each in member.cancelled if str(each.activity_id) == activity_id]
+    return visit.reply("gone.html", status=404, cancelled=cancelled, changed=[])
 
 
 async def like(request: Request) -> Response:
@@ -243,6 +265,7 @@ async def create(request: Request) -> Response:
     try:
         visit.campus.sessions.check_csrf(visit.session, form.get("csrf", ""))
         await require_unblocked(visit)
+        require_existing_times(draft)
         activity = await visit.campus.create(forms.new_activity(body), request_id, organiser)
     except Problem as problem:
         return await render_board(
@@ -251,7 +274,8 @@ async def create(request: Request) -> Response:
     if organiser and (identity := visit.session.identity):
         bookings = visit.campus.reservations.bookings
         await bookings.record_name(organiser, identity.display_name, posted=activity.id)
-    return await redirect_to_activity(visit, activity, "created")
+    notice = "created-past" if activity.starts_at < datetime.now(UTC) else "created"
+    return await redirect_to_activity(visit, activity, notice)
 
 
 async def redirect_to_activity(
@@ -292,7 +316,13 @@ async def edit(request: Request) -> Response:
     draft, body = read_activity_form(form) if is_post else ({}, {})
     shown = {name: form[f"shown_{name}"] for name in forms.FIELDS if f"shown_{name}" in form}
     show_form = partial(
-        visit.reply, "edit.html", id=activity_id, position=position, draft=draft, shown=shown
+        visit.reply,
+        "edit.html",
+        id=activity_id,
+        position=position,
+        draft=draft,
+        shown=shown,
+        typed_end=form.get("typed_end", ""),
     )
     try:
         activity = await _editable(visit, activity_id)
@@ -301,6 +331,7 @@ async def edit(request: Request) -> Response:
             shown |= {name: digest(getattr(activity, name)) for name in forms.FIELDS}
             return show_form(draft=_form_values(activity))
         visit.campus.sessions.check_csrf(visit.session, form.get("csrf", ""))
+        require_existing_times(draft)
         for name in _TIMES:
             if body.get(name) and draft[name] == _form_values(activity)[name]:
                 # Keep the seconds, which the form omits.
@@ -318,7 +349,9 @@ async def edit(request: Request) -> Response:
         if not is_post or problem.status >= 500:  # That page offers to send the form again.
             raise
         return show_form(status=problem.status, errors=by_field(problem), problem=problem)
-    return await redirect_to_activity(visit, activity, "changed", position)
+    has_moved = digest(activity.starts_at) != shown.get("starts_at")
+    notice = "changed-past" if has_moved and activity.starts_at < datetime.now(UTC) else "changed"
+    return await redirect_to_activity(visit, activity, notice, position)
 
 
 def _form_values(activity: Activity) -> dict[str, str]:
@@ -416,11 +449,16 @@ async def author(request: Request) -> Response:
     visit = _require_administrator(request)
     user = forms.path_user(request)
     authors = visit.campus.authors
+    found = await run_in_threadpool(authors.get, user)
+    is_known = found.is_known or (await visit.campus.likes.liked_by(user, 1, pending=True)).items
+    show = partial(visit.reply, "author.html", author=found, is_unknown=not is_known)
     if request.method != "POST":
-        return visit.reply("author.html", author=await run_in_threadpool(authors.get, user))
+        return show()
     blocked = (await visit.form()).get("blocked")
     if blocked not in ("0", "1"):
         raise Problem("invalid-input", "blocked: must be 0 or 1.")
+    if blocked == "1" and not is_known:
+        return show(status=404)
     await run_in_threadpool(authors.set_blocked, user, blocked == "1")
     await visit.campus.reservations.bookings.members_changed()
     return redirect(request, f"/users/{quote(user)}")

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost.campus.domain.activities import Activity
+from fencepost.campus.domain.bookings import Member
 from fencepost.campus.domain.seats import HELD, TAKEN, ReminderRule
 from fencepost.campus.problems import Problem, invalid
-from fencepost.campus.web import render
-from fencepost.campus.web.forms import optional_text, path_id, reminder_rule, user_name
+from fencepost.campus.web import notices, render
+from fencepost.campus.web.forms import (
+    SKIPPED_TIME,
+    optional_text,
+    path_id,
+    reminder_rule,
+    user_name,
+)
 from fencepost.campus.web.request import (
     ListPosition,
     Visit,
@@ -60,7 +67,7 @@ async def seat(request: Request) -> Response:
             )
         return redirect(request, position.seat(activity_id, notice))
     return await _render(
-        visit, activity, position, _DEFAULT_REMINDER, notice=form.get("notice", "")
+        visit, activity, position, _DEFAULT_REMINDER, notice=notices.requested(request)
     )
 
 
@@ -82,7 +89,7 @@ async def _render(
     rule = await reservations.rule(activity.id, name)
     due = rule.due(activity.starts_at) if rule else None
     occupancy = await reservations.occupancy(activity.id)
-    # The notice comes from the URL, which may be reloaded or shared after it has become untrue.
+    # Another request may have made the notice untrue since the redirect.
     is_true = {
         "held": own_seat is not None and own_seat.state == HELD and left >= 1,
         "confirmed": own_seat is not None and own_seat.state == TAKEN,
@@ -94,6 +101,7 @@ async def _render(
         "reminded": due is not None and due > now,
         "not-reminded": due is None,
     }
+    member = await reservations.bookings.member(name, cached=False) or Member()
     holders = []
     if visit.may_edit(activity):
         start = visit.request.query_params.get("start", "")
@@ -102,6 +110,8 @@ async def _render(
         )
     return visit.reply(
         "seat.html",
+        cancelled=member.cancelled,
+        changed=member.changed,
         holders=holders[:HOLDERS_PER_PAGE],
         next_holder=holders[-1].user_id if len(holders) > HOLDERS_PER_PAGE else None,
         status=status,
@@ -162,6 +172,9 @@ def _rule(activity: Activity, form: Mapping[str, str]) -> ReminderRule:
     rule = reminder_rule({**fields, "at": form.get("at", ""), "zone": str(render.zone())})
     if rule.due(activity.starts_at) <= datetime.now(UTC):
         raise invalid({"at": "that time has passed; choose a later one"})
+    day = activity.starts_at.astimezone(render.zone()).date() - timedelta(days=rule.days)
+    if render.is_skipped(f"{day}T{rule.at}"):
+        raise invalid({"at": SKIPPED_TIME})
     return rule
 
 

@@ -11,19 +11,23 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.responses import RedirectResponse, Response
 
-from fencepost.campus.pages.board import render_board
+from fencepost.campus.pages.board import SIGN_IN_REASONS, render_board, show_gone
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import forms, render
 from fencepost.campus.web.forms import user_name
-from fencepost.campus.web.paths import current_page, local_page
+from fencepost.campus.web.notices import NOT_DONE
+from fencepost.campus.web.paths import current_page, local_page, route_path
 from fencepost.campus.web.request import (
     BOARD,
     ListPosition,
+    Visit,
     by_field,
     campus_of,
     load_visit,
     redirect,
+    resume,
 )
+from fencepost.errors import UnknownItem
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -35,9 +39,6 @@ if TYPE_CHECKING:
     Handler = Callable[[Request], Awaitable[Response]]
 
 _NEXT_PAGES: Final = {
-    "/activities": "/#new",
-    "/activities/{id}/like": "/activities/{id}#heart-{id}",
-    "/activities/{id}/dismiss": "/seats",
     "/activities/{id}/calendar.ics": "/activities/{id}",
     "/users/{user}": "/users",  # No answer to a guest has a user's id, so campus.js adds it.
 }
@@ -52,14 +53,62 @@ def shareable(handler: Handler, *, public: bool = False) -> Handler:
 
     @functools.wraps(handler)
     async def page(request: Request) -> Response:
-        if render.is_htmx(request) or (visit := load_visit(request, public=public)).may_read:
+        visit = load_visit(request, public=public)
+        if request.method == "POST" and await _has_ended(visit):
+            return await _ask_to_repeat(visit)
+        if not (visit.may_read or render.is_htmx(request)):
+            route = request.scope["route"].path
+            target = _NEXT_PAGES.get(route, "").format_map(request.path_params)
+            reason = SIGN_IN_REASONS["sign-in-first"]
+            return await render_board(
+                visit, status=401, reason=reason, next_page=target or current_page(request)
+            )
+        try:
             return await handler(request)
-        target = _NEXT_PAGES.get(request.scope["route"].path, "").format_map(request.path_params)
-        return await render_board(
-            visit, status=401, notice="sign-in-first", next_page=target or current_page(request)
-        )
+        except UnknownItem:
+            if not render.wants_page(request):
+                raise
+            return await show_gone(visit)
 
     return page
+
+
+async def _has_ended(visit: Visit) -> bool:
+    """Return whether a form comes from a session that is over. Adding an activity needs no name."""
+    if not visit.may_read:
+        return True
+    if visit.name is not None or visit.request.scope["route"].path == "/activities":
+        return False
+    return (await visit.unchecked_form()).get("csrf") != visit.campus.sessions.csrf(visit.session)
+
+
+async def _ask_to_repeat(visit: Visit) -> Response:
+    """Say what a form has not done, and show sign-in, which leads back to that form."""
+    request = visit.request
+    if render.is_htmx(request):
+        raise Problem("unauthorized", "You are no longer signed in.")
+    form: dict[str, str] = {}
+    position = BOARD
+    with suppress(Problem):
+        form = await visit.unchecked_form()
+        position = ListPosition.read(form)
+    action = request.scope["route"].path.rpartition("/")[2]
+    key = f"no-{form.get('act', '') if action == 'seat' else action}"
+    match action:
+        case "like":
+            key = "no-unlike" if form.get("liked") == "0" else key
+            notice = key if key == "no-unlike" else ""  # A heart has its own note for a like.
+            target = position.url(notice, anchor=f"heart-{request.path_params['id']}")
+        case "{user}":
+            key = "no-unblock" if form.get("blocked") == "0" else "no-block"
+            target = BOARD.form("/users", key)
+        case "activities" | "dismiss":
+            target = position.url(key, anchor="new" if action == "activities" else "")
+        case _:
+            target = position.form(route_path(request.scope), key)
+    reason = f"You are no longer signed in. {NOT_DONE.get(key, 'Nothing was changed.')}"
+    status = 403 if visit.may_read else 401
+    return await render_board(visit, status=status, reason=reason, next_page=target)
 
 
 async def sign_in(request: Request) -> Response:
@@ -74,7 +123,7 @@ async def sign_in(request: Request) -> Response:
     words = forms.without_controls(form.get("name", "")).split()
     name = unicodedata.normalize("NFC", " ".join(words))
     stays = next_page in ("", position.url())
-    response = redirect(request, position.url("signed-in") if stays else next_page)
+    response = redirect(request, position.url("signed-in")) if stays else resume(request, next_page)
     if name == visit.name and sessions.trusted(visit.session):
         return response  # Another tab has signed in, which outdated this form's CSRF token.
     sessions.check_csrf(visit.session, form.get("csrf", ""))
@@ -106,14 +155,24 @@ async def oidc_start(request: Request) -> Response:
 async def oidc_callback(request: Request) -> Response:
     """Sign in a visitor who returns from the provider."""
     provider, visit = _provider(request), load_visit(request)
-    result, sessions = await provider.finish(request), visit.campus.sessions
+    sessions = visit.campus.sessions
+    try:
+        result = await provider.finish(request)
+    except Problem as problem:
+        if visit.may_read or not render.wants_page(request):
+            raise
+        next_page = request.session.get("next", "")
+        return await render_board(
+            visit, status=problem.status, reason=problem.detail, next_page=next_page
+        )
     name = user_id(result.identity.subject)
     session = sessions.signed_in(name, identity=result.identity)
     if visit.name == name:  # The forms of a tab that signed in first must keep working.
         session = replace(session, key=visit.session.key)
     sessions.log_admin_mismatch(session, result.claimed_email)
     await visit.campus.reservations.bookings.record_name(name, result.identity.display_name)
-    response = redirect(request, result.next_page or BOARD.url("signed-in"))
+    target = result.next_page
+    response = resume(request, target) if target else redirect(request, BOARD.url("signed-in"))
     provider.store(request, response, result)
     sessions.write(request, response, session)
     return response

@@ -58,6 +58,11 @@ document.addEventListener("submit", onClick, true);
 
 on("htmx:configRequest", ({ detail }) => {
   if (clicks.has(detail.elt)) detail.parameters.liked = clicks.get(detail.elt).liked;
+  if (detail.elt.id !== "pulse") return;
+  const all = (selector) => [...document.querySelectorAll(selector)];
+  detail.parameters.seen = all("[name=seen]").map((field) => field.value);
+  detail.parameters.shown = all(".about > data").map((data) => data.value);
+  detail.parameters.known = ["", ...all("[data-known]").map((form) => form.dataset.known)];
 });
 
 on("htmx:afterRequest", ({ detail: { elt: form, xhr } }) => {
@@ -110,14 +115,65 @@ on("htmx:afterSettle", () => {
   list?.children[index]?.querySelector("a")?.focus({ preventScroll: true });
 });
 
+// The poll reloads a seat page, which must not send a rejected form again.
+if (location.pathname.endsWith("/seat")) history.replaceState(null, "", location.href);
+
+// The history entry keeps the reader's place: how often "Load more" was used, and the first card in
+// view. Back and a reload load as much again.
+const topCard = () => [...document.querySelectorAll("#feed > .card")].find((card) => card.getBoundingClientRect().bottom > 0);
+let wanted = history.state?.loads ? history.state : null;
+let loads = 0;
+
+function keepPlace() {
+  const card = topCard();
+  if (!loads || wanted || !card) return;
+  history.scrollRestoration = "manual";
+  history.replaceState({ loads, id: card.id, top: card.getBoundingClientRect().top, scrollY }, "");
+}
+function restorePlace() {
+  if (!wanted) return;
+  const more = document.querySelector(".more a");
+  if (more && loads < wanted.loads) return more.click();
+  const card = document.getElementById(wanted.id);
+  scrollTo({ top: card ? scrollY + card.getBoundingClientRect().top - wanted.top : wanted.scrollY, behavior: "instant" });
+  wanted = null;
+}
+let scrolling;
+on("scroll", () => {
+  clearTimeout(scrolling);
+  scrolling = setTimeout(keepPlace, 150);
+});
+document.addEventListener("click", keepPlace, true);
+on("DOMContentLoaded", restorePlace);
+on("htmx:beforeSwap", ({ detail }) => {
+  if (!detail.target.matches(".more")) return;
+  loads++;
+  setTimeout(() => (wanted ? restorePlace() : keepPlace()));
+});
+
+// "Sign in" leads back to the first card in view, whose like form names its page of the list.
+on("click", ({ target }) => {
+  const link = target.closest("[data-return]");
+  if (!link) return;
+  let next = location.pathname.slice(document.body.dataset.root.length) + location.search;
+  const card = scrollY > 0 && topCard();
+  if (card) {
+    const fields = new FormData(card.querySelector(".like"));
+    const query = new URLSearchParams([...fields].filter(([name]) => name === "q" || name === "after"));
+    const page = fields.get("next")?.split("#")[0] ?? `/${fields.get("from") ?? ""}?${query}`;
+    next = `${page}#${card.id}`;
+  }
+  link.search = new URLSearchParams({ next });
+});
+
 // Sign-in has led to a heart. Its note should not return with a reload.
 const pressedAsGuest = location.hash.startsWith("#heart-") && document.getElementById(location.hash.slice(1));
 if (pressedAsGuest) {
   const note = pressedAsGuest.closest(".card").querySelector(".unsent");
-  if (note) pressedAsGuest.setAttribute("aria-describedby", note.id);
+  if (note?.checkVisibility()) pressedAsGuest.setAttribute("aria-describedby", note.id);
   addEventListener("load", () => {
     pressedAsGuest.focus({ preventScroll: true });
-    history.replaceState(null, "", location.hash.replace("heart", "activity"));
+    history.replaceState(history.state, "", location.hash.replace("heart", "activity"));
   });
 }
 

@@ -21,7 +21,7 @@
   }
   forgetEarlierPeriods();
 
-  if (["created", "changed"].includes(new URLSearchParams(location.search).get("notice"))) {
+  if (/^(created|changed)/.test(document.getElementById("notice")?.dataset.key)) {
     sessionStorage.removeItem(sessionStorage.getItem(SENT));
     sessionStorage.removeItem(SENT);
   }
@@ -39,7 +39,7 @@
   const key = PREFIX + form.dataset.draft;
   const note = form.querySelector(".restored");
   // An edit keeps the digests of what it was based on, so it still detects somebody else's change.
-  const fields = [...form.querySelectorAll(".field [name], [name^=shown_]")];
+  const fields = [...form.querySelectorAll(".field [name], [name^=shown_], [name=typed_end]")];
   const digests = fields.filter((field) => field.type === "hidden").map((field) => [field, field.value]);
   const isRejected = "rejected" in form.dataset;
   const isEdited = () => fields.some((field) => field.value !== field.defaultValue);
@@ -71,6 +71,9 @@
     for (const field of fields) field.value = isRejected ? "" : field.defaultValue;
     for (const [field, value] of digests) field.value = value;
     note.hidden = true;
+    for (const field of fields) field.removeAttribute("aria-invalid");
+    for (const message of form.querySelectorAll("[id^=h-].wrong")) message.remove();
+    form.dispatchEvent(new Event("discard", { bubbles: true }));
   }
   addEventListener("storage", (event) => event.key === SIGNED_OUT && discard());
   form.querySelector("a[data-discard]")?.addEventListener("click", discard);

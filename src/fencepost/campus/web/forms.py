@@ -30,6 +30,7 @@ CAPACITY_MAX = 100_000
 DAYS_MAX = 30
 LIMIT_MAX = 100
 LIMIT_DEFAULT = 20
+SKIPPED_TIME = "that time does not exist, because the clocks change; choose another one"
 _FIRST = datetime(2000, 1, 1, tzinfo=UTC)
 REQUIRED_FIELDS = ("title", "place", "starts_at", "capacity")
 FIELDS = (*REQUIRED_FIELDS, "description", "ends_at")

@@ -7,11 +7,12 @@ environment for fragments has none of them. The only value that is filled in lat
 
 from __future__ import annotations
 
+import hashlib
 import re
 import unicodedata
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import jinja2
 from markupsafe import Markup, escape
@@ -53,6 +54,22 @@ def seen(activity_id: int, status: LikeStatus | None) -> str:
     return f"{activity_id}.{int(status.liked)}.{status.count}"
 
 
+def shown(activity: Any) -> str:
+    """Encode an activity's title, place and times, which the page sends back when it polls."""
+    times = [time and int(time.timestamp()) for time in (activity.starts_at, activity.ends_at)]
+    return f"{activity.id}.{fingerprint((activity.title, activity.place, times))}"
+
+
+def fingerprint(value: object) -> str:
+    """Return a short text that changes with the value's ``repr``."""
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:6]
+
+
+def notice_id(notice: Any) -> str:
+    """Identify a notice of a change or a deletion. Its title can change while it is shown."""
+    return fingerprint((notice.activity_id, notice.title, getattr(notice, "change_id", "")))
+
+
 #
 # Jinja's ``urlize`` does not fit, because it also links email addresses and bare domain names.
 
@@ -88,6 +105,8 @@ def new_environment() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     environment.filters["seen"] = lambda card: seen(card.activity.id, card.status)
+    environment.filters["shown"] = shown
+    environment.filters["notice_id"] = notice_id
     environment.filters["linkify"] = linkify
     return environment
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 # Browsers read "//" and "/\" as the start of another host, and ".." could leave the prefix.
 _LOCAL: Final = re.compile(r"/(?:users/[\w.%~-]+|(?:[\w-]+/)*[\w-]*)(?:[?#][!-~]*)?", re.ASCII)
-_LOCAL_MAX: Final = 400
+_LOCAL_MAX: Final = 2600  # A search has 200 characters, and an escaped one up to 12 bytes.
 
 
 def root(request: HTTPConnection) -> str:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from markupsafe import Markup
 from starlette.responses import HTMLResponse, Response
 
+from fencepost.campus.domain.authors import public_name
 from fencepost.campus.logs import log
 from fencepost.campus.web import fragments
 from fencepost.campus.web.forms import named_zone
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
 STATIC = Path(__file__).parents[1] / "static"
 VENDORED = Path(__file__).parents[2] / "_core" / "vendored"
-AS_NOTICE = {"HX-Retarget": "#notice", "HX-Reswap": "innerHTML"}
+AS_NOTICE = {"HX-Retarget": "#notice", "HX-Reswap": "innerHTML", "HX-Reselect": ".notice"}
 """The headers that make htmx show a response as a notice inside the open page."""
 _DATA_PATHS = ("/api/", "/healthz", "/metrics", "/openapi.json")
 _DISTANT = timedelta(days=300)
@@ -127,6 +128,7 @@ def _shared_cards(
 
 _templates = fragments.new_environment()
 _templates.filters["local"] = _local
+_templates.filters["public_name"] = public_name
 _templates.filters["timing"] = _timing
 _templates.globals["shared"] = fragments.shared
 _templates.globals["shared_cards"] = _shared_cards
@@ -152,11 +154,15 @@ def is_htmx(request: Request) -> bool:
     return request.headers.get("hx-request") == "true"
 
 
+def wants_page(request: Request) -> bool:
+    """Return whether a browser sent the request and expects a whole page."""
+    return "text/html" in request.headers.get("accept", "") and not is_htmx(request)
+
+
 def problem_response(request: Request, problem: Problem) -> Response:
     """Render a problem as JSON, as a page, or as a notice inside the open page."""
     path = route_path(request.scope)
-    wants_page = "text/html" in request.headers.get("accept", "")
-    if path.startswith(_DATA_PATHS) or not (wants_page or is_htmx(request)):
+    if path.startswith(_DATA_PATHS) or not (wants_page(request) or is_htmx(request)):
         return problem.response()
     name, extra = ("_notice.html", AS_NOTICE) if is_htmx(request) else ("problem.html", {})
     headers = {**problem.headers, **extra}
@@ -178,6 +184,15 @@ def with_zone(local: str) -> str:
         if moment.tzinfo is None:
             return moment.replace(tzinfo=zone()).isoformat()
     return local
+
+
+def is_skipped(local: str) -> bool:
+    """Return whether a ``datetime-local`` value is a time that the campus's clocks skip."""
+    with contextlib.suppress(ValueError, OverflowError):
+        moment = datetime.fromisoformat(local.strip())
+        if moment.tzinfo is None:
+            return _local(moment.replace(tzinfo=zone()).astimezone(UTC)).time() != moment.time()
+    return False
 
 
 def without_zone(moment: datetime) -> str:
