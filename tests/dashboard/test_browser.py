@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from playwright.sync_api import expect
@@ -489,3 +490,106 @@ def test_poll_moves_neither_the_focus_nor_typed_text(dead_jobs, page):
     expect(ready).to_have_text("2")
     expect(page.get_by_role("searchbox")).to_be_focused()
     expect(page.get_by_role("searchbox")).to_have_value("half")
+
+
+# -- The pages show what is true now.
+
+
+def fail_jobs(client, *groups):
+    """Let jobs fail once, in order. A group is a task's name, an error type and the jobs' ids."""
+    queue = client.jobs("mail")
+    errors = {"OSError": OSError, "KeyError": KeyError}
+
+    def invoice(error: str) -> None:
+        raise errors[error]("invoice")  # in the invoice
+
+    def receipt(error: str) -> None:
+        raise errors[error]("receipt")  # in the receipt
+
+    def fatal(error: str) -> None:
+        raise errors[error]("fatal")
+
+    tasks = {
+        function.__name__: queue.job(backoff=Backoff(3600, cap=3600), retries=retries)(function)
+        for function, retries in ((invoice, 5), (receipt, 5), (fatal, 0))
+    }
+    for task, error, ids in groups:
+        for id in ids:
+            tasks[task].named(id).send(error)
+        with ThreadPoolExecutor() as threads:  # Playwright has an event loop in this thread.
+            threads.submit(queue.worker(concurrency=8).run, burst=True).result()
+    return queue
+
+
+@pytest.mark.parametrize("task", ["receipt", "fatal"], ids=["cancelled", "dead"])
+def test_latest_error_is_that_of_a_retrying_job(client, page, task):
+    queue = fail_jobs(client, ("invoice", "OSError", ["a"]), (task, "KeyError", ["b"]))
+    if task == "receipt":
+        queue.handle("b").cancel()
+    page.goto("/queue?name=mail")
+    card = page.get_by_role("region", name="Latest error")
+    assert card.locator("summary").inner_text() == "OSError: invoice"
+    assert "1970" not in card.inner_text()
+
+
+@pytest.mark.parametrize("early", [0, 100])
+def test_late_job_shows_the_traceback_of_its_own_task_and_error(client, page, early):
+    fail_jobs(
+        client,
+        ("receipt", "OSError", [f"early{number}" for number in range(early)]),
+        ("invoice", "OSError", [f"job{number}" for number in range(300)]),
+        ("invoice", "KeyError", ["other"]),
+        ("receipt", "OSError", ["last"]),
+    )
+    page.goto("/job?name=mail&id=job250")
+    text = page.get_by_role("region", name="Last error").inner_text()
+    assert ("# in the invoice" in text, "KeyError" in text) == (True, False)
+
+
+def test_notice_ends_with_its_truth(client, page):
+    queue = fail_jobs(client, ("invoice", "OSError", ["a"]))
+    page.clock.install()
+    page.goto("/queue?name=mail&done=pause")
+    assert page.get_by_role("status").count() == 0
+    press(page, "Pause")
+    expect(page.get_by_role("status")).to_contain_text("paused")
+    queue.resume()
+    with page.expect_response(lambda response: "summary" in response.url):
+        page.clock.fast_forward(2000)
+    expect(page.get_by_text("The queue was paused")).to_be_hidden(timeout=20_000)
+    for ends in (page.reload, lambda: page.clock.fast_forward(30_000)):
+        page.goto("/queue?name=mail&ready=1")
+        expect(page.get_by_text("Jobs made ready")).to_be_visible()
+        ends()
+        assert not page.get_by_text("Jobs made ready").is_visible()
+
+
+def test_queue_opens_on_its_retrying_jobs_and_a_job_leads_back_to_its_search(client, page):
+    fail_jobs(client, ("invoice", "OSError", ["a"]), ("receipt", "KeyError", ["b"]))
+    page.goto("/queue?name=mail")
+    jobs = page.get_by_role("region", name="Jobs").locator("article")
+    assert jobs.count() == 2
+    page.goto("/queue?name=mail&match=KeyError")
+    jobs.get_by_role("link").click()
+    page.get_by_role("link", name="Back to the search").click()
+    expect(page.get_by_role("searchbox")).to_have_value("KeyError")
+    expect(jobs).to_have_count(1)
+
+
+@pytest.mark.parametrize(
+    ("name", "key", "result"),
+    [
+        ("a:b", "cache:a%3Ab:user:42 ", "fresh"),
+        ("", "cache:a%3Ab:user:42", "fresh"),
+        ("cache:a%3Ab:user:42", "", "fresh"),
+        ("a:b", "cache:a%3Ab:user~0123456789abcdef", "its end is a hash"),
+        ("", "likes:posts:42", "a like cache"),
+    ],
+)
+def test_key_copied_from_hot_keys_is_explained(client, page, name, key, result):
+    client.cache("a:b", ttl=600).set("user:42", 1)
+    page.goto("/cache")
+    page.get_by_label("Cache name").fill(name)
+    page.get_by_label("Key").fill(key)
+    press(page, "Explain")
+    expect(page.locator("main")).to_contain_text(result)

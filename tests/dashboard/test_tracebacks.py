@@ -5,9 +5,11 @@ import asyncio
 import pytest
 from click.testing import CliRunner
 
+from fencepost._core.port import run_sync
 from fencepost.cli import main
 from fencepost.jobs import Backoff, Retry
-from fencepost.jobs.protocol import WorkerIdentity
+from fencepost.jobs.protocol import WorkerIdentity, maintain
+from fencepost.operations.queues import queue_context
 from support.until import until_sync
 from support.worlds.jobs import QueueDriver, ack_with, make_job
 
@@ -52,11 +54,18 @@ async def test_each_task_and_error_type_leads_to_its_line(client, show, visit, c
     await asyncio.to_thread(jobs.worker(concurrency=1).run, burst=True)
     for id, line in {"a": "division", "b": "receipt", "c": "lookup", "d": "lookup"}.items():
         for text in (show(id), (await visit().get(f"/job?name=x&id={id}")).text):
+            assert f"# the {line}" in text
             assert ("# the lookup" in text) == (line == "lookup")
-            assert ("log for this task" in text) == (line != "lookup")
             assert ("another job" in text) == (id == "c")
         until_sync(lambda line=line: f"# the {line}" in caplog.text)
     assert "traceback" not in show("e")
+
+    def shared():
+        return [name for name in client.command("HKEYS", head) if name.startswith(b"error ")]
+
+    head = queue_context(client, "x").keys.head
+    client.command("HDEL", head, *shared())  # A worker of 2.0.0 does not store these.
+    assert "log for this task" in show("a")
 
 
 @pytest.mark.parametrize("is_current", [True, False])
@@ -71,3 +80,17 @@ async def test_unknown_task_replaces_an_outdated_error(client, visit, is_current
     page = (await visit().get("/queue?name=x&state=running")).text
     assert "this worker has no task &#39;&lt;b&gt;" in page
     assert ("slow bucket" in page) == is_current
+
+
+def test_shared_tracebacks_go_once_no_job_is_retrying(client, queue):
+    def shared():
+        fields = client.command("HKEYS", queue_context(client, "x").keys.head)
+        return sum(name.startswith(b"error ") for name in fields)
+
+    fail(queue, {"late": "OSError: down", "later": "OSError: still down"})
+    jobs = client.jobs("x")
+    for ids, left in ((["late"], 1), (["later", *(f"early{n}" for n in range(100))], 0)):
+        for id in ids:
+            jobs.handle(id).cancel()
+        run_sync(maintain(client.port, queue_context(client, "x"), 0, None, None))
+        assert shared() == left

@@ -35,10 +35,11 @@ from fencepost.jobs.listing import closest_tasks
 from fencepost.jobs.scripts import SNOOZED
 from fencepost.jobs.search import Cursor, Progress, Search
 from fencepost.jobs.selection import Selection, format_arguments, own_call
-from fencepost.operations.jobs import current_error, read_causes, read_job, unrunnable
+from fencepost.operations.jobs import read_causes, read_current_error, read_job, unrunnable
 from fencepost.operations.queues import QueueReport, queue_context
 
 MAX_EXAMINED: Final = 100_000
+_MAX_SKIPPED: Final = 5000  # The delayed jobs that a plain visit may pass to find retrying ones.
 _MAX_BYTES: Final = 64 << 20
 # The states that each tab reads. The backlog comes last, so that it cannot hide the others.
 _TABS: Final = {
@@ -80,8 +81,7 @@ async def queue(request: Request) -> Response:
     report = await requested_queue(request)
     page = requested_page(request)
     filters = requested_filters(request)
-    default = "dead" if report.dead else "ready"
-    tab = request.query_params.get("state", "unfinished" if filters else default)
+    tab = request.query_params.get("state", "unfinished" if filters else _first_tab(report))
     validate.choice("state", tab, [*_TABS, "finished"])
     counting = request.query_params.get("count") == "1"
     search = _requested_search(request, report, _TABS.get(tab, []), tab == "retrying")
@@ -102,12 +102,15 @@ async def queue(request: Request) -> Response:
             closest_tasks, search.io, search.queue, filters["task"], MAX_EXAMINED
         )
     causes = await monitor.run(read_causes, monitor.client, report) if report.retrying else []
+    error = (
+        await monitor.run(read_current_error, monitor.client, report) if report.retrying else None
+    )
     return render(
         request,
         "queue.html",
         queue=report,
-        unrunnable=unrunnable(report, causes),
-        last_error=current_error(report, causes),
+        unrunnable=unrunnable(causes, error),
+        last_error=error,
         state=tab,
         filters=filters,
         selection=search.selection,
@@ -117,6 +120,14 @@ async def queue(request: Request) -> Response:
         continued=search.after is not None,
         bulk_notice=reviewed_jobs.notice(request),
     )
+
+
+def _first_tab(report: QueueReport) -> str:
+    """Return the most urgent tab that has jobs."""
+    states = ["dead", "ready", "retrying", "running", "due"]
+    if report.due - report.retrying > _MAX_SKIPPED:
+        states.remove("retrying")
+    return next((state for state in states if getattr(report, state)), "ready")
 
 
 async def _list_state(search: Search, total: int, page: int) -> Listing:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from functools import partial
 from typing import Final
@@ -33,6 +34,17 @@ from fencepost.operations.queues import QueueReport, read_queue
 
 PAGE_SIZE: Final = 20
 _VIEW: Final = ("state", "task", "match", "page", "after")
+_HOT_KEY: Final = re.compile(r"(cache|likes):([^:]+):.")
+_NO_CACHE_KEYS: Final = (
+    (
+        r"^\s*likes:[^:]+:.",
+        "If you copied this from “Hot keys”, it is an item of a like cache, which this page cannot explain.",
+    ),
+    (
+        r"~[0-9a-f]{16}\s*$",
+        "If you copied this from “Hot keys”, its end is a hash. Enter the whole key instead.",
+    ),
+)
 # A redirect carries only the code of its notice, so a link cannot supply a message of its own.
 _NOTICES: Final = {
     "pause": "The queue was paused. Running jobs continue.",
@@ -147,6 +159,11 @@ async def cache(request: Request) -> Response:
     """Explain one cache key."""
     monitor: Monitor = request.app.state.monitor
     name, key = request.query_params.get("name", ""), request.query_params.get("key", "")
+    # A name from "Hot keys" includes the name of its cache, and can be pasted into either field.
+    if _HOT_KEY.match(name.strip()):
+        name, key = "", name
+    if not name.strip() and (hot := _HOT_KEY.match(key.strip())):
+        name = unquote(hot[2])
     name = await monitor.run(meant_name, monitor.client, name)
     report = None
     if name and key:
@@ -154,7 +171,10 @@ async def cache(request: Request) -> Response:
         report = await monitor.run(explain, monitor.client, name, key)
     missing = [key] if report and report.is_missing else []
     similar = await monitor.run(find_similar, monitor.client, name, missing)
-    return render(request, "cache.html", name=name, key=key, report=report, similar=similar)
+    remark = next((text for form, text in _NO_CACHE_KEYS if missing and re.search(form, key)), "")
+    return render(
+        request, "cache.html", name=name, key=key, report=report, similar=similar, remark=remark
+    )
 
 
 def problem(request: Request, error: Exception) -> Response:
@@ -221,6 +241,9 @@ def render(request: Request, template: str, status: int = 200, **values: object)
     """Return a page. Every template also receives the values that the layout needs."""
     state = request.app.state
     values.setdefault("view", requested_view(request))
+    done, queue = request.query_params.get("done", ""), values.get("queue")
+    if isinstance(queue, QueueReport) and done == ("resume" if queue.paused else "pause"):
+        done = ""  # Somebody has undone it.
     page = _templates.get_template(template).render(
         url=partial(url, request),
         namespace=state.monitor.client.namespace,
@@ -230,7 +253,7 @@ def render(request: Request, template: str, status: int = 200, **values: object)
         admin_url=getattr(state, "admin_url", ""),
         csrf_input=Markup(getattr(state, "csrf_input", "")),  # noqa: S704 (the site escapes it)
         now=time.time(),
-        notice=_NOTICES.get(request.query_params.get("done", "")),
+        notice=_NOTICES.get(done),
         **values,
     )
     return HTMLResponse(page, status)

@@ -16,7 +16,7 @@ from urllib.parse import unquote
 
 from fencepost._context import ClientContext
 from fencepost._core import commands
-from fencepost._core.keys import cache_prefix, cache_remember, cache_shards, escape_glob
+from fencepost._core.keys import cache_prefix, cache_remember, cache_shards, escape, escape_glob
 from fencepost._core.port import Port
 from fencepost._core.serialization.codec import Codec
 from fencepost.cache.arguments import DEFAULT_READ, MAX_KEY_CHARS, cache_key
@@ -227,12 +227,13 @@ async def meant_name(client: ClientContext, name: str) -> str:
 
 
 async def meant_key(client: ClientContext, name: str, key: str) -> str:
-    """Remove the spaces around a pasted key, unless a key with those spaces is in use."""
-    if key == key.strip():
+    """Remove the spaces and a hot key's prefix from a pasted key, unless that very key is in use."""
+    plain = key.strip().removeprefix(f"cache:{escape(name)}:")
+    if key == plain:
         return key
     report = await explain(client, name, key)
     in_use = not report.is_missing or report.lease_left or report.writers
-    return key if in_use else key.strip() or key
+    return key if in_use else plain or key
 
 
 async def _scan(io: Port, prefix: str) -> tuple[set[str], bool]:

@@ -93,11 +93,13 @@ async def read_job(
 
 
 async def _similar_failure(io: Port, queue: QueueContext, task: str, reason: str) -> Failure | None:
-    """Return the queue's latest failure, if it has the same task and error type."""
+    """Return the latest failure with the same task and error type, if it has a traceback."""
+    error_type = reason.partition(":")[0]
+    # A worker of 2.0.0 stores only the latest failure of the whole queue.
     latest = await last_error(io, queue)
-    if latest is None or latest.task != task or not latest.traceback:
-        return None
-    return latest if latest.reason.partition(":")[0] == reason.partition(":")[0] else None
+    if not (latest and (latest.task, latest.reason.partition(":")[0]) == (task, error_type)):
+        latest = await last_error(io, queue, task, error_type)
+    return latest if latest and latest.traceback else None
 
 
 def _lacks_traceback(status: JobStatus) -> bool:
@@ -191,13 +193,12 @@ async def read_causes(client: ClientContext, row: QueueReport) -> list[Cause]:
     for id, text, died_ms in zip(ids, stored, deaths, strict=True):
         counts = parse_counts(text or b"")
         if died_ms is None:
-            if counts.reason not in ("", SNOOZED) and not counts.reason.startswith("Retry:"):
+            if _is_error(counts):
                 failed[id] = counts
         elif now_ms - float(died_ms) < _RECENT_MS:
             failed[id] = counts
             ages[id] = (now_ms - float(died_ms)) / 1000
-    # Messages that differ only in a number, such as the id of a user, have the same cause.
-    groups = [*grouped((re.sub(r"\d+", "0", failed[id].reason), id) for id in failed).values()]
+    groups = _by_cause(failed)
     groups.sort(key=lambda group: (not _cannot_run(failed[group[0]]), -len(group)))
     shown = [group for rank, group in enumerate(groups) if rank < _MAX_CAUSES or latest in group]
     causes = []
@@ -212,16 +213,46 @@ async def read_causes(client: ClientContext, row: QueueReport) -> list[Cause]:
     return causes
 
 
-def unrunnable(row: QueueReport, causes: list[Cause]) -> list[Cause]:
-    """Return the causes for which a worker cannot run jobs, unless ``last_error`` shows them."""
-    shown = row.last_error and row.last_error.id
-    return [cause for cause in causes if cause.cannot_run and cause.id != shown]
+async def read_current_error(client: ClientContext, row: QueueReport) -> Failure | None:
+    """Return the error of a retrying job, or that of a dead job if none is retrying.
+
+    That is the queue's latest failure while its job still has it. Otherwise it is the most common
+    error in a sample, whose time is unknown and therefore 0.
+    """
+    io, queue = client.port, queue_context(client, row.queue)
+    if not (row.retrying or row.dead) or not (ids := await _sample(io, queue, row)):
+        return None
+    stored = await io.run(commands.read("HMGET", queue.keys.counts, *ids))
+    deaths = await io.run(commands.read("ZMSCORE", queue.keys.dead, *ids))
+    failed = {
+        id: parse_counts(text)
+        for id, text, died_ms in zip(ids, stored, deaths, strict=True)
+        if text and (died_ms is None or not row.retrying)
+    }
+    latest = row.last_error
+    if latest and failed.get(stored_id(latest.id), Counts()).reason == latest.reason:
+        return latest
+    errors = [id for id in failed if _is_error(failed[id]) and not _cannot_run(failed[id])]
+    if not errors:
+        return None
+    id = max(_by_cause({id: failed[id] for id in errors}), key=len)[0]
+    job = await read_job(io, queue, unescape(id), max_events=0)
+    return Failure(job.id, job.task, 0, failed[id].reason, job.traceback)
 
 
-def current_error(row: QueueReport, causes: list[Cause]) -> Failure | None:
-    """Return ``last_error``, unless it is outdated and would distract from unrunnable jobs."""
-    is_current = row.last_error and any(cause.id == row.last_error.id for cause in causes)
-    return row.last_error if is_current or not unrunnable(row, causes) else None
+def _is_error(counts: Counts) -> bool:
+    """Return whether a waiting job has failed, and has not only snoozed or asked for a retry."""
+    return counts.reason not in ("", SNOOZED) and not counts.reason.startswith("Retry:")
+
+
+def _by_cause(failed: dict[str, Counts]) -> list[list[str]]:
+    """Group jobs whose messages differ at most in a number, such as the id of a user."""
+    return [*grouped((re.sub(r"\d+", "0", failed[id].reason), id) for id in failed).values()]
+
+
+def unrunnable(causes: list[Cause], shown: Failure | None) -> list[Cause]:
+    """Return the causes for which a worker cannot run jobs, except that of the ``shown`` error."""
+    return [cause for cause in causes if cause.cannot_run and not (shown and shown.id == cause.id)]
 
 
 async def _sample(io: Port, queue: QueueContext, row: QueueReport) -> list[str]:

@@ -65,3 +65,18 @@ addEventListener("pageshow", () => {
 const query = new URLSearchParams(location.search);
 const opensList = (query.has("state") || query.has("match")) && !document.querySelector("[role=status]");
 if (opensList && matchMedia("(max-width: 719px)").matches) document.querySelector("[role=search]")?.scrollIntoView();
+
+// A notice describes the moment of an action. A reload, Back or a shared link must not repeat it. It
+// ends after a while, or once somebody undoes a pause, and keeps its space so that no button moves.
+const NOTICE_MS = 30_000;
+const notice = document.querySelector(".banner[role=status]");
+if (notice) {
+  const address = new URL(location.href);
+  for (const name of ["done", "replayed", "discarded", "ready", "cancelled", "expired", "skipped"]) address.searchParams.delete(name);
+  history.replaceState(null, "", address);
+  const end = () => (notice.style.visibility = "hidden");
+  setTimeout(end, NOTICE_MS);
+  document.addEventListener("htmx:afterSwap", () => {
+    if (live.querySelector("[data-undone]")?.dataset.undone === query.get("done")) end();
+  });
+}

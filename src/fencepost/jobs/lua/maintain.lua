@@ -31,6 +31,10 @@ end
 if redis.call('EXISTS', q.counts) == 0 then redis.call('HDEL', q.head, 'error') end
 local fields = redis.call('HGETALL', q.head)
 for i = 1, #fields, 2 do
+  -- Only retrying jobs show a shared traceback.
+  if fields[i]:find('^error ') and redis.call('HLEN', q.counts) <= redis.call('ZCARD', q.dead) then
+    redis.call('HDEL', q.head, fields[i])
+  end
   local id = fields[i]:match('^overrun (.*)') or fields[i]:match('^hung (.*)')
   if id and redis.call('HEXISTS', q.claims, id) == 0 then redis.call('HDEL', q.head, fields[i]) end
   local name = fields[i]:match('^schedule (.*)')
