@@ -735,13 +735,16 @@ def test_heart_leads_to_sign_in_for_a_guest_and_after_the_session(visit, serve) 
         page = visitor.page
         page.goto(f"{url}/activities/12")
         assert (overflow(page), page.context.cookies()) == (0, [])
-        for name, count in (("noor", "1"), ("omar", "2")):
+        for name, count, note in (
+            ("noor", "1", "isn’t saved yet"),
+            ("omar", "2", "was not removed"),
+        ):
             visitor.like_button(12).click()
             page.get_by_label("Your name").fill(name)
             page.get_by_label("Access token").fill(token)
             page.get_by_role("button", name="Sign in").click()
             page.wait_for_url(f"{url}/activities/12#activity-12")
-            expect(page.get_by_text("Your like isn’t saved yet")).to_be_in_viewport()
+            expect(page.get_by_text(f"Your like {note}")).to_be_in_viewport()
             expect(visitor.like_button(12)).to_be_focused()
             page.keyboard.press("Enter")
             visitor.wait_for_like(12, True, count)

@@ -68,10 +68,11 @@ async def test_both_releases_read_the_notices_and_blocks_of_this_source(releases
     (await old.put(f"{url}/seats/ada")).raise_for_status()
     (await old.put(f"{url}/reminders/bob", json=rule)).raise_for_status()
     campus(new).authors.set_blocked("ada", True)  # This stores an empty name.
+    for api in releases:
+        await sign_in(as_browser(api))
     for editor, place in ((new, "Hall"), (old, "Roof")):
         (await editor.patch(url, json={"place": place})).raise_for_status()
         for api in releases:
-            await sign_in(as_browser(api))
             for path in ("/", "/seats"):
                 page = (await api.get(path)).text
                 assert (page.count("has moved to"), "Insult" in page) == (1, False)
