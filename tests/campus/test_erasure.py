@@ -157,7 +157,7 @@ async def test_edit_and_deletion_remove_a_name_from_the_notices_of_others(api):
     await api.patch(item, json={"title": CLAIMS["name"], "place": CLAIMS["name"]})
     await api.put(f"{item}/seats/{OTHER}")
     await api.patch(item, json={"title": "Tea", "place": "Annex"})
-    assert lasting_traces(api) == {"campus_changes"}
+    assert lasting_traces(api) == set()
     await api.delete(item)
     assert lasting_traces(api) == set()
 

@@ -162,9 +162,8 @@ async def oidc_callback(request: Request) -> Response:
         if visit.may_read or not render.wants_page(request):
             raise
         next_page = request.session.get("next", "")
-        return await render_board(
-            visit, status=problem.status, reason=problem.detail, next_page=next_page
-        )
+        reason = f"{problem.detail} You can sign in again."
+        return await render_board(visit, status=problem.status, reason=reason, next_page=next_page)
     name = user_id(result.identity.subject)
     session = sessions.signed_in(name, identity=result.identity)
     if visit.name == name:  # The forms of a tab that signed in first must keep working.
