@@ -5,6 +5,7 @@ import sys
 
 import django
 from django.conf import settings
+from django.core import mail
 from django.core.cache import cache
 from django.core.management import call_command
 
@@ -56,6 +57,16 @@ class Site:
 
     def enqueue(self, number):
         return self.double.enqueue(number).id
+
+    def send_mail(self, port, recipient):
+        mail.DNS_NAME._fqdn = "site.test"
+        settings.EMAIL_BACKEND = "fencepost.integrations.django.mail.QueuedBackend"
+        settings.EMAIL_HOST, settings.EMAIL_PORT = "127.0.0.1", port
+        mail.send_mail("Hello", "", None, [recipient])
+
+    def replay_dead(self):
+        dead = self.double.get_backend().queue().dead
+        return [dead.replay(job.id) for job in dead.list()]
 
     def work(self):
         call_command("fencepost_worker", "--burst", verbosity=0)
