@@ -105,7 +105,7 @@ async def _ask_to_repeat(visit: Visit) -> Response:
         case "activities" | "dismiss":
             target = position.url(key, anchor="new" if action == "activities" else "")
         case _:
-            target = position.form(route_path(request.scope), key)
+            target = position.form(route_path(request.scope), key if key in NOT_DONE else "")
     reason = f"You are no longer signed in. {NOT_DONE.get(key, 'Nothing was changed.')}"
     status = 403 if visit.may_read else 401
     return await render_board(visit, status=status, reason=reason, next_page=target)
