@@ -3,6 +3,8 @@
 The modules ``tasks``, ``outbox``, ``guards`` and ``likes`` have further dependencies and are imported
 separately.
 
+``mail`` is an email backend, and ``dashboard`` is an app for the admin.
+
 Django loads ``apps``, ``checks``, ``cache``, ``models``, ``fields`` and ``management``. A worker's
 children run ``worker_child``. ``orm`` describes like models, ``receivers`` follows their writes,
 and ``db`` follows connections. ``clients`` and ``locations`` read the settings. ``outages``,
