@@ -115,7 +115,7 @@ def test_background_task_belongs_to_its_request(
     own = AsyncClient.from_url(server_url, namespace=namespace)
     app = FastAPI(lifespan=own.lifespan)
     if route == "control":
-        monkeypatch.setattr(waiting, "runner", object)
+        monkeypatch.setattr(waiting, "runner", waiting.Runner)
 
     def get_session():
         session.execute(text("SELECT 1"))

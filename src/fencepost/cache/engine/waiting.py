@@ -28,6 +28,7 @@ from collections.abc import (
 )
 from dataclasses import dataclass, field
 from functools import partial
+from operator import call
 from typing import Any, Final, TypeAlias, cast
 
 from fencepost._core.aio import AsyncPort, running_loop
@@ -35,8 +36,9 @@ from fencepost._core.iterables import grouped
 from fencepost._core.outage import deferrable
 from fencepost._core.port import Port, run_sync
 from fencepost._core.runners import Runner, runner
-from fencepost._transactions import Step, Transaction, around, of_others, run_on
+from fencepost._transactions import Step, Transaction, around, leave_notes, run_on
 from fencepost._transactions.base import tick
+from fencepost._transactions.notes import MAX_BEFORE_A_WRITE, notes
 from fencepost.cache.engine.base import CacheBase, Clear, Tag, Target, Targets, keys_in, tags_in
 from fencepost.cache.engine.removals import Removals
 from fencepost.cache.protocol import write
@@ -44,8 +46,7 @@ from fencepost.cache.protocol.context import new_token
 from fencepost.cache.scope import KeyScope, entry_key
 from fencepost.errors import FencepostError
 
-MAX_BEFORE_A_WRITE: Final = 1_000_000
-"""The entries that a transaction keeps while it has only read. A script may never end it."""
+_Caller: TypeAlias = tuple[Runner, asyncio.AbstractEventLoop | None]
 pending: Final[set[weakref.ref[_Waiting]]] = set()
 """It is empty if no invalidation waits, so that other calls need not search for transactions."""
 
@@ -56,17 +57,26 @@ def after(
     entries: Targets,
     *,
     hard: bool = True,
-    if_passed: bool = False,
 ) -> None:
-    """Invalidate entries at the end of each transaction, with their revisions if all have committed.
-
-    With ``if_passed``, a transaction counts only if it writes, and another context goes on with it.
-    """
+    """Invalidate entries at the end of each transaction, with their revisions if all have committed."""
     has_revision = any(each is not None for each in entries.values())
     steps = [each.step() for each in transactions] if has_revision else []
+    caller = runner(), running_loop()
     for transaction in transactions:
-        waiting = transaction.attached(_IfPassed if if_passed else _Waiting)
-        waiting.add(_original(cache), entries, hard, steps)
+        transaction.attached(_Waiting).add(_original(cache), entries, hard, steps, caller)
+
+
+def after_passed(
+    own: Sequence[Transaction], cache: Removals[Any], entries: Targets, *, hard: bool
+) -> None:
+    """Invalidate entries at the end of each passed transaction that writes, other than ``own``."""
+    cache, caller = _original(cache), (runner(), running_loop())
+
+    def add(transaction: Transaction, key: tuple[object, Target, bool]) -> None:
+        if transaction not in own:
+            transaction.attached(_IfPassed).add(cache, {key[1]: None}, hard, [], caller)
+
+    leave_notes([(cache, each, hard) for each in entries], add)
 
 
 def only_after(transaction: Transaction, cache: Removals[Any], entries: Targets) -> None:
@@ -79,9 +89,22 @@ def only_after(transaction: Transaction, cache: Removals[Any], entries: Targets)
 def spare(cache: Removals[Any], tokens: Mapping[str, str]) -> None:
     """Protect the values that the caller has just set from the repeats of its invalidations."""
     own, _ = around(cache._io, passed=False)
-    for transaction in dict.fromkeys(own + of_others()):
+    cache, caller = _original(cache), runner()
+    used = [each for each in map(call, caller.recent.copy()) if each and each.is_open]
+    for transaction in dict.fromkeys(own + used):
+        transaction.apply_notes()
         for kind in _Waiting, _IfPassed:
-            transaction.attached(kind).spare(_original(cache), tokens, is_own=transaction in own)
+            waiting = transaction.attached(kind)
+            waiting.spare(
+                cache, tokens, transaction.has_written, None if transaction in own else caller
+            )
+
+    def keep(transaction: Transaction, key: tuple[object, str]) -> None:
+        if transaction not in own + used:
+            transaction.attached(_IfPassed).spare(cache, {key[1]: tokens[key[1]]}, True, caller)
+
+    if notes.latest:
+        leave_notes([(cache, key) for key in tokens], keep)
 
 
 def adopt(cache: CacheBase[Any], key: str, token: str) -> None:
@@ -113,10 +136,12 @@ class _Waiting:
         self._callers: set[Runner] = set()  # A request's background tasks have its runner.
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    def add(self, cache: Removals[Any], entries: Targets, hard: bool, steps: list[Step]) -> None:
+    def add(
+        self, cache: Removals[Any], entries: Targets, hard: bool, steps: list[Step], caller: _Caller
+    ) -> None:
         is_first = not self._by_cache
         own = self._by_cache.setdefault(cache, Invalidation(cache, cache._io))
-        if len(own.entries) > MAX_BEFORE_A_WRITE and not self._may_change_rows():
+        if len(own.entries) > MAX_BEFORE_A_WRITE and not self._transaction.may_change_rows:
             own.entries.clear()  # They have been applied once, and no commit can outdate that yet.
             own.soft.clear()
         if hard:
@@ -126,23 +151,30 @@ class _Waiting:
         own.entries.update(dict.fromkeys(entries))
         own.scopes.update(each.scope for each in entries if isinstance(each, Clear))
         own.has_groups |= not all(isinstance(each, str) for each in entries)
-        self._callers.add(runner())
+        self._callers.add(caller[0])
         if sets := self._sets.get(cache):
             for each in entries:
                 sets.pop(each, None)
         if steps:
             self._revisions.append((own, entries, steps))
         if isinstance(own.io, AsyncPort):
-            self._loop = running_loop() or self._loop
+            self._loop = caller[1] or self._loop
         if is_first:
             pending.add(weakref.ref(self, pending.discard))
             self._transaction.after_end(self._end)
 
-    def spare(self, cache: Removals[Any], tokens: Mapping[str, str], *, is_own: bool) -> None:
+    def spare(
+        self,
+        cache: Removals[Any],
+        tokens: Mapping[str, str],
+        has_written: bool,
+        caller: Runner | None,
+    ) -> None:
+        """Keep the values of a ``caller`` that has invalidated. None is the transaction's user."""
         own = self._by_cache.get(cache)
-        if own is not None and (is_own or runner() in self._callers):
+        if own is not None and (caller is None or caller in self._callers):
             # A rollback makes a value wrong that is set after a write.
-            step = self._transaction.step() if self._transaction.has_written else None
+            step = self._transaction.step() if has_written else None
             self._keep(own, tokens, tokens if own.has_groups else own.entries, step)
 
     def _keep(
@@ -151,9 +183,6 @@ class _Waiting:
         own.tokens.update((key, (token, tick())) for key, token in tokens.items())
         sets = self._sets.setdefault(own.cache, {})
         sets.update((key, (token, step)) for key, token in tokens.items() if key in keys)
-
-    def _may_change_rows(self) -> bool:
-        return self._transaction.has_written or self._transaction.is_marked
 
     def _end(self) -> None:
         for cache, sets in self._sets.items():
@@ -176,17 +205,19 @@ class _Waiting:
 class _IfPassed(_Waiting):
     """The invalidations that may belong to a transaction, or to another request."""
 
-    def __init__(self, transaction: Transaction) -> None:
-        super().__init__(transaction)
-        self._began = tick()
-
-    def spare(self, cache: Removals[Any], tokens: Mapping[str, str], *, is_own: bool) -> None:
-        super().spare(cache, tokens, is_own=is_own)
+    def spare(
+        self,
+        cache: Removals[Any],
+        tokens: Mapping[str, str],
+        has_written: bool,
+        caller: Runner | None,
+    ) -> None:
+        super().spare(cache, tokens, has_written, caller)
         if (own := self._by_cache.get(cache)) is not None:
             self._keep(own, tokens, own.entries, None)
 
     def _end(self) -> None:
-        if self._transaction.last_write and self._transaction.last_claim > self._began:
+        if self._transaction.last_write:
             super()._end()
 
 

@@ -1,0 +1,94 @@
+"""An invalidation reaches the sessions that may be its caller's, without visiting any session."""
+
+import asyncio
+import contextlib
+from contextvars import Context
+
+import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
+
+from fencepost._transactions import notes as module
+from fencepost._transactions import sqlalchemy as adapter
+from fencepost._transactions.notes import notes
+
+CHANGE = text("UPDATE prices SET price = 59")
+EVERYTHING = (0, 0)
+
+
+@pytest.fixture
+def cache(client):
+    return client.cache("prices")
+
+
+@pytest.fixture
+def sessions(sqlite_url, cache):
+    engine = create_engine(sqlite_url)
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE prices (price INTEGER)"))
+    with contextlib.ExitStack() as stack:
+        stack.callback(engine.dispose)
+        yield lambda: stack.enter_context(Session(engine))
+
+
+def invalidate_and_reload(cache, key):
+    cache.invalidate(key)
+    cache.get(key, lambda: "old")
+
+
+def test_other_sessions_are_not_examined(cache, sessions, monkeypatch):
+    for _ in range(20):
+        Context().run(sessions().begin)
+    adapter.trim_notes()
+    examined = []
+    with monkeypatch.context() as patch:
+        patch.setattr(adapter.OfSession, "is_open", property(examined.append))
+        Context().run(cache.invalidate, "lamp")
+        Context().run(cache.set, "lamp", 1)
+    assert not examined
+
+
+@pytest.mark.parametrize("protected", [True, False])
+def test_commit_repeats_only_what_was_invalidated_while_its_session_was_passed(
+    cache, sessions, monkeypatch, protected
+):
+    if not protected:
+        monkeypatch.setattr(module.Notes, "since", lambda *_: [])
+    Context().run(sessions().begin)  # It keeps every note from being deleted.
+    session, route = sessions(), Context()
+    invalidate_and_reload(cache, "before")
+    Context().run(session.begin)
+    invalidate_and_reload(cache, "passed")
+    route.run(session.execute, CHANGE)
+    invalidate_and_reload(cache, "claimed")
+    del route
+    invalidate_and_reload(cache, "passed again")
+    adapter.trim_notes()
+    Context().run(session.commit)
+    gone = {key for key in ("before", "passed", "claimed", "passed again") if not cache.peek(key)}
+    assert gone == ({"passed", "passed again"} if protected else set())
+
+
+def test_value_that_is_set_after_the_invalidation_stays(cache, sessions):
+    session = sessions()
+    Context().run(session.execute, CHANGE)
+    Context().run(cache.invalidate, "code")
+    Context().run(cache.set, "code", "1234")
+    Context().run(session.commit)
+    assert cache.peek("code").value == "1234"
+
+
+@pytest.mark.parametrize("has_written", [True, False])
+def test_only_a_writer_keeps_any_number_of_notes(cache, sessions, monkeypatch, has_written):
+    monkeypatch.setattr(module, "MAX_BEFORE_A_WRITE", 2)
+    Context().run(sessions().execute, CHANGE if has_written else text("SELECT 1"))
+    cache.invalidate(*range(5))
+    adapter.trim_notes()
+    assert len(notes.since(EVERYTHING)) == (5 if has_written else 2)
+
+
+async def test_session_of_a_running_task_keeps_no_notes(cache, sessions):
+    sessions().begin()
+    await asyncio.to_thread(Context().run, cache.invalidate, *range(300))
+    Context().run(cache.invalidate, *range(300))
+    assert not notes.since(EVERYTHING)
