@@ -7,7 +7,6 @@ import io
 import json
 import logging
 import os
-import pickle
 import threading
 from unittest import mock
 
@@ -212,7 +211,7 @@ def test_queue_need_not_be_the_default(smtp, configure, work):
 def test_signature_is_verified_before_decoding_and_fallbacks_count(smtp, configure, work):
     send()
     configure(SECRET_KEY="second")
-    with mock.patch.object(sealing, "base64") as decoder:
+    with mock.patch.object(sealing, "zlib") as decoder:
         work()
     assert (decoder.mock_calls, smtp.mails, counts()) == ([], [], (1, 0))
     configure(SECRET_KEY_FALLBACKS=["first"])
@@ -223,12 +222,12 @@ def test_signature_is_verified_before_decoding_and_fallbacks_count(smtp, configu
 
 def test_sealed_value_is_unreadable_and_cannot_be_changed():
     with mock.patch.object(sealing.zlib, "compress", bytes):
-        assert LINK.encode() not in base64.b64decode(sealing.seal(LINK).partition(":")[0])
-        with mock.patch.object(sealing, "_apply_key_stream", lambda *args: args[-1]):  # Control.
-            assert LINK.encode() in base64.b64decode(sealing.seal(LINK).partition(":")[0])
-    signature = sealing.seal(LINK).partition(":")[2]
+        assert LINK.encode() in sealing._fernet().decrypt(sealing.seal(LINK))  # Control.
+        assert LINK.encode() not in base64.urlsafe_b64decode(sealing.seal(LINK))
+    changed = bytearray(base64.urlsafe_b64decode(sealing.seal(LINK)))
+    changed[30] ^= 1
     with pytest.raises(sealing.BadSignature):
-        sealing.unseal(f"{base64.b64encode(pickle.dumps(1)).decode()}:{signature}")
+        sealing.unseal(base64.urlsafe_b64encode(changed).decode())
 
 
 def jobs(*args):
@@ -246,7 +245,7 @@ def test_operators_see_recipients_and_no_content(smtp, work, caplog, monkeypatch
     send(subject=LINK)
     [job] = json.loads(jobs("list", "default", "--json"))
     assert job["id"] in jobs("list", "default", "--match", ANN)
-    for text in (LINK, sealed[0][:12]):
+    for text in (LINK, sealed[0][:20]):
         assert job["id"] not in jobs("list", "default", f"--match={text}")
     work()
     calls = [("list", "default"), ("dead", "default"), ("stats", "default")]
@@ -265,7 +264,7 @@ def test_operators_see_recipients_and_no_content(smtp, work, caplog, monkeypatch
             assert not any(LINK in repr(frame["vars"]) for frame in frames)
     for text in (*shown, caplog.text):
         assert LINK not in text
-        assert sealed[0][:12] not in text
+        assert sealed[0][:20] not in text
 
 
 @pytest.fixture
