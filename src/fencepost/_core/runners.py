@@ -28,12 +28,14 @@ class Runner:
 
     Attributes:
         recent: The last SQLAlchemy transactions that it has used.
+        checks: The watches of its open blocks that check their reads.
     """
 
-    __slots__ = ("recent",)
+    __slots__ = ("__weakref__", "checks", "recent")
 
     def __init__(self) -> None:
         self.recent: deque[weakref.ref[Any]] = deque(maxlen=_MAX_RECENT)
+        self.checks: set[weakref.ref[Any]] = set()
 
 
 _of_task: Final = weakref.WeakKeyDictionary[asyncio.Task[Any], Runner]()
@@ -60,14 +62,25 @@ def _runner_of(task: asyncio.Task[Any]) -> Runner:
     return _of_task.get(task) or _of_task.setdefault(task, Runner())
 
 
+def note_loader(loader: object) -> list[set[object]]:
+    """Tell the blocks that check reads about a loader. It must leave the returned sets at its end."""
+    noted = [usage.loaders for usage in watching.get() if usage.before_read is not None]
+    for loaders in noted:
+        loaders.add(loader)
+    return noted
+
+
 @contextlib.contextmanager
 def loading() -> Iterator[None]:
     """Set ``in_loader`` for a block."""
     was_set = in_loader.get()
     in_loader.set(True)
+    noted = note_loader(loader := object())
     try:
         yield
     finally:
+        for loaders in noted:
+            loaders.discard(loader)
         if in_loader.get():  # The garbage collector closes a coroutine in any context.
             in_loader.set(was_set)
 

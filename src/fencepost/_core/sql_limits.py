@@ -15,6 +15,7 @@ from contextvars import ContextVar
 from typing import Final, Self
 
 from fencepost._core import platforms
+from fencepost._core.runners import note_loader
 
 Report = Callable[[Exception], None]
 _current: Final[ContextVar[Limit | None]] = ContextVar("fencepost_limit", default=None)
@@ -139,11 +140,14 @@ class Watched:
         self._outer = _watched.get()
         self.active = True
         _watched.set(self)
+        self._noted = note_loader(self)
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
         # A task that the block has started keeps a copy of the context. So does the thread of a
         # cancelled call, which is still doing the block's work.
         self.active = kind is asyncio.CancelledError
+        for loaders in self._noted:
+            loaders.discard(self)
         if _watched.get() is self:  # The garbage collector closes a coroutine in any context.
             _watched.set(self._outer)

@@ -11,7 +11,10 @@ from django import test
 from django.core.cache import cache
 from django.db import connection, transaction
 from redis.exceptions import LockError
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
 
+from fencepost import Refused
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.lock import transactions
 from support.until import until_sync
@@ -111,3 +114,20 @@ def test_endless_wait_that_blocks_the_holders_row_ends(monkeypatch):
                 cache.lock("x").acquire()
         done.result()
     assert not is_held()
+
+
+def test_get_or_set_may_read_under_a_lock_that_was_taken_again(sqlite_url):
+    engine = create_engine(sqlite_url)
+
+    def read():
+        with Session(engine) as own:
+            return own.scalar(text("SELECT id FROM payment"))
+
+    with Session(engine) as session:
+        with get_client().lock("x"):
+            session.execute(text("UPDATE payment SET id = 2"))
+        with get_client().lock("x", wait=0):
+            assert cache.get_or_set("payment", read) == 1
+            with pytest.raises(Refused):
+                read()
+    engine.dispose()
