@@ -182,13 +182,44 @@ def test_cancelled_or_moved_send_is_not_repeated(client, writing, change):
     assert site.work() == before
 
 
-def test_debounced_job_follows_the_commit_after_another_send_has_started_it(client, writing):
-    site = Site(client, key=same, debounce=0.001)
+def test_send_is_not_repeated_if_another_process_has_cancelled_its_duplicate(client, writing):
+    site = Site(client, key=same)
+    site.task.after(hours=1).send(1)
+    with writing():
+        job = site.task.send(1)
+        run_sync(protocol.cancel(client.port, site.queue.binding.context, job.id, False, 30))
+    assert site.work() == []
+
+
+@pytest.mark.parametrize("meets_duplicate", [True, False])
+def test_end_of_transaction_does_not_undo_a_later_debounced_send(client, writing, meets_duplicate):
+    site = Site(client, key=lambda n: "all", debounce=0.001)
+    if meets_duplicate:
+        site.task.send(0)
     with writing():
         site.task.send(1)
-        assert elsewhere(site.task.send, 1).verdict == "moved"
+        assert site.work_elsewhere() == []
+        assert elsewhere(site.task.send, 2).verdict == "moved"
         until_sync(site.work_elsewhere)
-    until_sync(lambda: site.work() == [1, 1])
+        elsewhere(site.task.send, 3)
+    until_sync(lambda: site.work()[1:])
+    assert site.ran == [2, 3]
+
+
+def test_hold_does_not_revive_an_expired_job(client, writing):
+    site = Site(client, expires=60)
+    with writing():
+        site.task.at(datetime.now(UTC) - timedelta(hours=3)).send(1)
+        site.task.send(2)
+    assert site.work() == [2]
+
+
+def test_waiting_for_each_result_keeps_the_order(client, writing):
+    site = Site(client)
+    with site.queue.worker(), writing():
+        for job in [site.task.send(1), site.task.send(2)]:
+            job.result(wait=30)
+        assert site.ran == [1, 2]
 
 
 def test_delayed_job_is_held_and_keeps_its_own_time(client, writing):

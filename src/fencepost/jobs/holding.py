@@ -4,7 +4,8 @@ A held job is an ordinary delayed job, so a rollback, a crash or an outage canno
 gives it its own due time when the transactions end. Otherwise it starts after ``HOLD_MS``.
 
 A send cannot hold the waiting duplicate that it meets. If that job has started by the end of the
-transactions, it may have read the old rows, so the send is repeated.
+transactions, it may have read the old rows, so the send is repeated. A debounced send holds its
+duplicate instead. It is never repeated, because that could undo a later send with newer arguments.
 """
 
 from __future__ import annotations
@@ -130,14 +131,16 @@ class Holds:
     async def _finish(self, io: Port) -> None:
         now = clock()
         sends = self.sends.copy()
-        for send in sends.values():
-            # Another debounced send may have ended the hold, because it sets a new due time.
-            if send.job.moves and send.until_ms and now - send.sent_at < HOLD_MS / 1000:
-                send.repeats = True
         with self._logging_failure():
-            started = [sends[id] for id in await self.release(io, sends)]
-            jobs = [s.job._replace(when=s.when(now)) for s in started if s.repeats]
-            for batch in protocol.job_batches([*filter(_follows, jobs)]):
+            jobs = []
+            for id in await self.release(io, sends):
+                send = sends[id]
+                if send.repeats and _can_repeat(send.job):
+                    status = await protocol.status(io, self._queue, id)
+                    # A job that has expired or was replaced has a reason, unlike a cancelled one.
+                    if status.state != "cancelled" or status.outcome:
+                        jobs.append(send.job._replace(when=send.when(now)))
+            for batch in protocol.job_batches(jobs):
                 await self._add(batch, io)
 
     @contextlib.contextmanager
@@ -161,6 +164,8 @@ def _plan(job: NewJob, now_ms: int) -> _Send:
     # A relative expiry counts from the due time. A fixed one must leave a worker time to start.
     if (expires := expiry_of(job.record)).isdigit():
         until_ms = min(until_ms, (start_ms + int(expires)) // 2, int(expires) - _TIME_TO_START_MS)
+    elif expires and own_ms + int(expires) <= now_ms:
+        until_ms = 0  # A new due time would revive a job that has already expired.
     return _Send(job, own_ms, until_ms if until_ms > start_ms else 0)
 
 
@@ -169,18 +174,17 @@ def _needs_end(send: _Send, verdict: str, id: str, earlier: _Send | None) -> boo
     # After a lost reply, the resend of a generated id finds its own job.
     if verdict == "created" or (id == send.job.id and send.job.kept):
         return send.until_ms > 0
-    is_held = earlier is not None and earlier.until_ms > 0
     if verdict == "moved":
-        send.repeats = earlier.repeats if earlier and is_held else True
         return True
+    is_held = earlier is not None and earlier.until_ms > 0
     send.until_ms = 0
     send.repeats = True
     return verdict == "kept" and id != send.job.id and not is_held
 
 
-def _follows(job: NewJob) -> bool:
-    """Return whether a job's key allows one more run after the current one."""
-    return FOLLOWS in unpack(job.record).limit_list
+def _can_repeat(job: NewJob) -> bool:
+    """Return whether a job is not debounced, and its key allows a run after the current one."""
+    return not job.moves and FOLLOWS in unpack(job.record).limit_list
 
 
 def _of_queue(client: ClientContext, queue: QueueContext) -> Iterator[Holds]:
@@ -195,7 +199,7 @@ async def release(client: ClientContext, io: Port, queue: QueueContext, id: str 
     for holds in _of_queue(client, queue):
         ids = [id] if id else [*holds.sends]
         held = {each: send for each in ids if (send := holds.sends.get(each)) and send.until_ms}
-        # Only a caller inside the transaction has chosen to run a keyed job before the commit.
+        # Only a caller inside the transaction has chosen to run a held job before the commit.
         if held and set(holds.writers).isdisjoint(transactions.of_caller(io)):
             for send in held.values():
                 send.repeats = True
