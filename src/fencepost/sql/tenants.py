@@ -1,33 +1,36 @@
 """The keys of ``once()`` on PostgreSQL, where tenants with a schema each may share one table of keys.
 
-Every claim stores its plain key, which is all that 2.0.0 reads. A plain key that stands alone counts for
-all tenants. A tenant's claim adds two rows, whose keys contain the hash of the plain one::
+Every call stores its plain key, which is all that 2.0.0 reads. A plain key that stands alone counts for
+all tenants. A caller outside the table's own schema adds a claim, which also holds its result::
 
-    fencepost:owner:HASH           Its result is the schema that has stored the plain key.
-    fencepost:in:HASH:SCHEMA       The claim of one schema, with its result.
+    fencepost:in:HASH:1:OID:SCHEMA
 
-The caller's schema is the one that the application names, or else the first in the search path that has
-tables. That alone does not make it a tenant, because two roles of one site can have different paths.
-A second schema therefore gets its own claim only if it has a table with the same name as the owner.
+The OID survives a rename, and the name survives a restore. A key's claims sort between ``HASH:0`` and
+``HASH:2`` in every collation, so the primary key finds them.
+
+Two schemas are tenants if the application names the caller's, or if they have the same tables. They are
+one site if the caller's search path has both, or if they share no table. Any other case is refused,
+because a guess would repeat or lose an effect.
 """
 
 from __future__ import annotations
 
 import hashlib
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import sqlalchemy as sa
 
+from fencepost.errors import Refused
 from fencepost.sql import dialects
 
-# pg_class has no index on the schema, so these queries find a schema's tables through pg_depend.
+# pg_class has no index on the schema, so this query finds a schema's tables through pg_depend.
 _TABLES: Final = """
     SELECT c.relname FROM pg_depend d JOIN pg_class c ON c.oid = d.objid AND c.relkind IN ('r', 'p')
-    WHERE d.refclassid = CAST('pg_namespace' AS regclass) AND d.refobjid = {schema}
-    AND d.classid = CAST('pg_class' AS regclass) AND NOT EXISTS (
+    WHERE d.refclassid = CAST('pg_namespace' AS regclass) AND d.refobjid = to_regnamespace(quote_ident({}))
+    AND d.classid = CAST('pg_class' AS regclass) AND NOT c.relispartition
+    AND c.relname NOT IN ('alembic_version', 'django_migrations') AND NOT EXISTS (
         SELECT FROM pg_depend e WHERE e.classid = d.classid AND e.objid = c.oid AND e.deptype = 'e')
 """
-_OID: Final = "to_regnamespace(quote_ident({name}))"
 _HOME: Final = sa.literal_column(
     """(SELECT CAST(n.nspname AS text) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE c.oid = fencepost_done.tableoid)""",
@@ -37,84 +40,145 @@ _HOME: Final = sa.literal_column(
 _FIRST_WITH_TABLES: Final = sa.literal_column(
     f"""(SELECT CAST(p.name AS text) FROM unnest(current_schemas(false)) WITH ORDINALITY p(name, place)
     WHERE pg_table_is_visible(fencepost_done.tableoid)
-    AND EXISTS ({_TABLES.format(schema=_OID.format(name="p.name"))}) ORDER BY p.place LIMIT 1)""",  # noqa: S608
+    AND EXISTS ({_TABLES.format("p.name")}) ORDER BY p.place LIMIT 1)""",  # noqa: S608
     sa.Text,
 )
-_OWNER: Final = _OID.format(name=":owner")
-_ARE_TENANTS: Final = sa.text(
-    f"""SELECT {_OWNER} IS NULL OR EXISTS ({_TABLES.format(schema=_OWNER)}
-    INTERSECT {_TABLES.format(schema=_OID.format(name=":schema"))})"""
+_SCHEMAS: Final = sa.text(
+    """SELECT CAST(oid AS text), CAST(nspname AS text), nspname = ANY(current_schemas(false))
+    FROM pg_namespace"""
 )
+_CLAIM: Final = "fencepost:in:"
+_DELETED: Final = "fencepost:deleted:"
+
+
+class _Claim(NamedTuple):
+    key: str
+    result: str | None
+    is_first: bool = False
 
 
 class TenantKey:
-    """An idempotency key, as the tenant of a connection sees it."""
+    """An idempotency key, as the tenant of a connection sees it.
+
+    Args:
+        named: The tenant's schema, if the application names it.
+        mapped: A schema that takes the place of the search path.
+    """
 
     def __init__(
-        self, connection: sa.Connection, table: sa.Table, key: str, schema: str | None
+        self,
+        connection: sa.Connection,
+        table: sa.Table,
+        key: str,
+        named: str | None = None,
+        mapped: str | None = None,
     ) -> None:
         self._connection = connection
         self._table = table
         self._key = key
-        self._digest = hashlib.sha256(key.encode()).hexdigest()
-        self._owner_key = f"fencepost:owner:{self._digest}"
-        self._is_named = schema is not None
-        self._schema = sa.func.coalesce(schema or _FIRST_WITH_TABLES, _HOME)
-        owners = table.alias("owners")
-        self._owner = sa.select(owners.c.result).where(owners.c.key == self._owner_key)
+        self._prefix = f"{_CLAIM}{hashlib.sha256(key.encode()).hexdigest()}:"
+        self._is_named = named is not None
+        schema = sa.func.coalesce(named or mapped or _FIRST_WITH_TABLES, _HOME)
+        oid = sa.func.oid(sa.func.to_regnamespace(sa.func.quote_ident(schema)))
+        self._caller = sa.cast(oid, sa.Text), schema, _HOME
 
     def claim(self) -> tuple[bool, str | None]:
         """Return whether the caller is the first of its tenant, and otherwise the stored result."""
-        connection, table = self._connection, self._table
-        insert = dialects.insert_ignoring(connection, table).values(key=self._key)
-        if row := connection.execute(insert.returning(self._schema, _HOME)).first():
-            schema, home = row
-            if schema != home:
-                self._insert(self._owner_key, schema)
-                self._insert(self._key_in(schema))
-            return True, None
-        result, key, _ = self._find()
-        if key is None:
-            return False, result
-        if not self._insert(key):
-            query = sa.select(table.c.result).where(table.c.key == key)
-            return False, connection.execute(query).scalar_one_or_none()
-        # forget_done() must keep the plain key and its owner for as long as any claim.
-        shared = (table.c.key == self._key) | (table.c.key == self._owner_key)
-        self._update(shared, at=sa.func.now())
-        return True, None
+        insert = dialects.insert_ignoring(self._connection, self._table).values(key=self._key)
+        if row := self._connection.execute(insert.returning(*self._caller)).first():
+            oid, schema, home = row
+            return schema == home or self._insert(oid, schema), None
+        claim, (oid, schema, home) = self._find()
+        if claim is None:
+            if self._insert(oid, schema):
+                return True, None
+            claim, _ = self._find()  # A concurrent caller of this tenant has committed.
+        elif schema == home and claim.key != self._key:
+            self._insert(oid, schema, claim.result)  # The key now counts for all tenants.
+        return False, claim.result if claim else None
 
     def keep(self, result: str) -> bool:
         """Store a result, and return whether the key is claimed."""
+        claim, _ = self._find()
+        if claim is None:
+            return False
         keys = self._table.c.key
-        if self._update((keys == self._key) & ~self._owner.exists(), result=result):
-            return True
-        _, key, is_owner = self._find()
-        if is_owner:
-            self._update(keys == self._key, result=result)
-        return key is not None and self._update(keys == key, result=result)
+        where = (keys == claim.key) | (keys == (self._key if claim.is_first else claim.key))
+        statement = sa.update(self._table).where(where).values(result=result)
+        return bool(self._connection.execute(statement).rowcount)
 
-    def _find(self) -> tuple[str | None, str | None, bool]:
-        """Return the plain key's result, the key of the tenant's claim, and whether it is the owner's."""
-        table = self._table
-        query = sa.select(table.c.result, self._owner.scalar_subquery(), self._schema)
-        row = self._connection.execute(query.where(table.c.key == self._key)).first()
-        result, owner, schema = row or (None, None, None)
-        if owner is None or schema is None:
-            return result, None, False
-        if schema != owner and not self._is_named:
-            check = _ARE_TENANTS.bindparams(owner=owner, schema=schema)
-            if not self._connection.execute(check).scalar_one_or_none():
-                schema = owner
-        return result, self._key_in(str(schema)), schema == owner
+    def _find(self) -> tuple[_Claim | None, Any]:
+        """Return the row that counts for the caller, and the caller's OID, schema and home."""
+        keys, claims = self._table.c, self._table.alias("claims").c
+        query = sa.select(keys.result, *self._caller).where(keys.key == self._key)
+        result, *caller = self._connection.execute(query).first() or [None] * 4
+        query = sa.select(claims.key, claims.result, claims.at == keys.at, claims.at >= keys.at)
+        query = query.join_from(self._table, claims.key.table, _is_claim(claims.key, self._prefix))
+        rows = self._connection.execute(
+            query.where(keys.key == self._key).order_by(claims.at)
+        ).all()
+        # An older claim has outlived a plain key that 2.0.0 has forgotten and stored again.
+        if not any(row[3] for row in rows):
+            return _Claim(self._key, result), caller
+        found = {tuple(row[0].split(":", 5)[4:]): _Claim(*row[:3]) for row in rows}
+        return self._choose(found, *caller), caller
 
-    def _key_in(self, schema: str) -> str:
-        return f"fencepost:in:{self._digest}:{schema}"
+    def _choose(
+        self, claims: dict[tuple[str, str], _Claim], own_oid: str, own: str, home: str
+    ) -> _Claim | None:
+        """Return the claim that counts for the caller, or None if all belong to other tenants."""
+        schemas = self._connection.execute(_SCHEMAS).all()
+        names = {oid: name for oid, name, _ in schemas}
+        on_path = {name: is_on_path for _, name, is_on_path in schemas}
+        owners = {
+            name if name in on_path else names.get(oid, name): claim
+            for (oid, name), claim in claims.items()
+        }
+        if claim := owners.get(own) or owners.get(home):
+            return claim
+        for oid, name in claims:
+            is_gone = oid and oid not in names and name not in on_path
+            if oid == own_oid or (is_gone and own != home and not self._is_deleted(name)):
+                raise Refused(
+                    f"the key {self._key!r} was recorded in the schema {name!r}, which {own!r} may "
+                    "have replaced; if it has, give it that name again. If that was another tenant, "
+                    f"which you have deleted, commit once() with the key {_DELETED + name!r}"
+                )
+        # The later owners have already been compared with the first.
+        other = next((name for name in owners if name in on_path), None)
+        if other is None or self._is_named:
+            return next(iter(owners.values())) if own == home else None
+        ours, theirs = self._tables(own), self._tables(other)
+        if on_path[other] or ours.isdisjoint(theirs):
+            return owners[other]
+        if ours != theirs or own == home:
+            raise Refused(
+                f"the key {self._key!r} was recorded in the schema {other!r}, and it is unclear "
+                f"whether {own!r} is another tenant; if it is, give both the same tables, in schemas "
+                f"other than {home!r}. Otherwise add {other!r} to the end of the search path"
+            )
+        return None
 
-    def _insert(self, key: str, result: str | None = None) -> bool:
-        row = {"key": key, "result": result}
+    def _tables(self, schema: str) -> set[str]:
+        query = sa.text(_TABLES.format(":schema")).bindparams(schema=schema)
+        return {name for [name] in self._connection.execute(query).all()}
+
+    def _is_deleted(self, schema: str) -> bool:
+        query = sa.select(self._table.c.key).where(self._table.c.key == _DELETED + schema)
+        return self._connection.execute(query).first() is not None
+
+    def _insert(self, oid: str | None, schema: str, result: str | None = None) -> bool:
+        row = {"key": f"{self._prefix}1:{oid or ''}:{schema}", "result": result}
         return dialects.insert_if_absent(self._connection, self._table, row)
 
-    def _update(self, where: sa.ColumnElement[bool], **values: Any) -> bool:
-        statement = sa.update(self._table).where(where).values(values)
-        return bool(self._connection.execute(statement).rowcount)
+
+def has_claim_since(table: sa.Table, time: Any) -> sa.Exists:
+    """Return the condition that a plain key must stay, because a tenant has claimed it since a time."""
+    claims = table.alias("claims").c
+    digest = "encode(sha256(convert_to(fencepost_done.key, 'UTF8')), 'hex')"
+    prefix = sa.literal_column(f"('{_CLAIM}' || {digest} || ':')", sa.Text)
+    return sa.exists().where(_is_claim(claims.key, prefix), claims.at >= time)
+
+
+def _is_claim(key: sa.ColumnElement[str], prefix: Any) -> sa.ColumnElement[bool]:
+    return key.between(prefix + "0", prefix + "2")

@@ -3,7 +3,7 @@
 import contextlib
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -192,9 +192,15 @@ def test_mistakes_name_their_cure(guarded, cache):
 @pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
 def test_each_named_tenant_has_its_own_keys(guarded, monkeypatch):
     for is_first in (True, False):
-        for tenant in ("acme", "globex", "public"):
+        for tenant in ("acme", "globex"):
             monkeypatch.setattr(connections["default"], "schema_name", tenant, raising=False)
             with transaction.atomic():
                 claim = guards.once("charge:42")
                 guards.keep_result("charge:42", tenant)
             assert claim == sql_guards.Once(is_first, None if is_first else tenant)
+    for tenant in ("public", "initech"):  # A key of the shared schema counts for all.
+        monkeypatch.setattr(connections["default"], "schema_name", tenant)
+        with transaction.atomic():
+            assert not guards.once("charge:42")
+    with transaction.atomic():
+        assert guards.forget_done(datetime.now(UTC) + timedelta(days=1)) == 4

@@ -50,7 +50,8 @@ def once(key: str | Job, *, using: str | None = None) -> guards.Once:
 
     Raises:
         TransactionManagementError: The caller is not inside ``atomic()`` on that database.
-        Refused: The key is invalid, or ``migrate`` has not created the tables.
+        Refused: The key is invalid, ``migrate`` has not created the tables, or another schema has
+            the key and may be the same tenant.
     """
     if isinstance(key, Job):
         return _apply(partial(outbox.once, key), using)
