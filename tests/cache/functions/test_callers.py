@@ -1,26 +1,31 @@
 """A result reaches only the calls that it is right for, and ordinary programs get their hits."""
 
+import asyncio
 import functools
 import logging
 import subprocess
 import sys
 import threading
+import types
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI, Request, Response
+from fastapi.datastructures import QueryParams
 from fastapi.testclient import TestClient
 from sqlalchemy.orm import Session
 
 from fencepost import AsyncClient, Refused
 from fencepost.cache import Loaded, Missing, decorator
-from fencepost.cache.functions import inputs, keys
+from fencepost.cache.functions import codecs, inputs, keys
 from fencepost.cache.protocol import clear
 from fencepost.cache.scope import KeyScope
 from fencepost.cache.views.sessions.observers import LoadObserver
 from fencepost.local import LocalCache
+from support.until import until
 
 loads = []
 
@@ -111,6 +116,63 @@ def test_unused_variadic_arguments_keep_results_apart(cache):
         assert [find("a"), find("b")] == [["a", None], ["b", None]]
         assert find("a", page=2, other=object(), client=object()) == ["a", 2]
     assert len(loads) == 3
+
+
+@pytest.mark.parametrize(
+    "key", [lambda query, **named: f"{query}:{named.get('sort')}", lambda *args, **named: args[0]]
+)
+def test_partly_used_variadic_arguments_keep_results_apart(cache, key):
+    cached = cache.cached(key)(lambda query, **named: loaded(named["page"]))
+    assert [cached("a", page=page) for page in (1, 2, 1, 2)] == [1, 2, 1, 2]
+    assert loads == [1, 2]
+
+
+def test_key_function_that_takes_all_arguments_as_one_gets_no_warning(cache, caplog):
+    cached = cache.cached(lambda *args: args[0])(search)
+    assert [cached("a", 1), cached("a", 2), caplog.text] == ["a 1", "a 2", ""]
+
+
+def test_unused_argument_neither_raises_nor_is_fetched(cache):
+    @dataclass
+    class Service:
+        client: object = field(init=False)
+
+    class Attributes(dict):
+        __getattr__ = dict.__getitem__
+
+    class Store(Mapping):
+        __getitem__ = __iter__ = __len__ = lambda *_: pytest.fail("the store was read")
+
+    cached = cache.cached(lambda _, number: "search")(lambda _, number: number)
+    assert [cached(each, 1) for each in (Service(), Store())] == [1, 1]
+    page = cache.cached(lambda query: "page")(lambda query: int(query["page"]))
+    for kind in Attributes, QueryParams:
+        assert [page(kind(page=number)) for number in (1, 2)] == [1, 2]
+
+
+@pytest.mark.anyio
+async def test_waiter_loads_for_itself_if_a_cancelled_load_alters_its_argument(
+    server_url, namespace
+):
+    started, may_end = asyncio.Event(), asyncio.Event()
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("notes")
+
+        @cache.cached(lambda notes: "notes")
+        async def count(notes: list) -> int:
+            started.set()
+            await may_end.wait()
+            notes.append("loaded")
+            return len(notes)
+
+        first = asyncio.create_task(count([]))
+        await started.wait()
+        second = asyncio.create_task(count([]))
+        await until(lambda: cache.stats()["misses"] == 2)
+        first.cancel()
+        await asyncio.wait([first])
+        may_end.set()
+        assert await second == 1
 
 
 @pytest.mark.parametrize(("complete_key", "most"), [(False, 65), (True, 1)])
@@ -212,6 +274,26 @@ def test_load_that_changes_its_response_is_not_stored(cache, caplog, change, sho
     assert caplog.text.count("has changed its Response") == 1
 
 
+@dataclass(slots=True)
+class Slotted:
+    response: object
+
+
+@pytest.mark.parametrize(
+    "hold",
+    [Slotted, lambda r: {"response": r}, lambda r: types.SimpleNamespace(inner=[Slotted(r)])],
+    ids=["slots", "dict", "nested"],
+)
+def test_response_is_found_inside_a_dependency(cache, hold):
+    @cache.cached(lambda _, change: "page")
+    def route(_, change):
+        change()
+
+    for response in Response(), Response():
+        route(hold(response), functools.partial(set_status, response))
+        assert response.status_code == 404
+
+
 def test_hit_loses_the_status_without_the_check(cache, monkeypatch):
     monkeypatch.setattr(decorator, "of_response", lambda _: None)
     assert [each.status_code for each in answers_of(cache, set_status)] == [404, 200, 200]
@@ -307,6 +389,68 @@ def test_write_behind_needs_the_session_and_serves_only_its_database(client, dat
         assert cached.refresh(session, 1).value == 7
     writer.drain()
     assert prices_in(cached, databases) == [60, 7]
+
+
+def test_write_behind_needs_the_instance_only_if_the_method_uses_it(client, databases):
+    cache = client.cache("behind", shards=1, ttl=600)
+    writer = cache.behind(lambda batch: None, gate=None, auto_flush=False)
+
+    class Repository:
+        def __init__(self, session):
+            self.session = session
+
+        @cache.cached("price:{product}")
+        def price(self, product: int) -> int:
+            return price_in(self.session)
+
+        @cache.cached("tax:{product}")
+        def tax(self, product: int) -> int:
+            return 0
+
+        @classmethod
+        @cache.cached("fee:{product}")
+        def fee(cls, product: int) -> int:
+            return len(cls.__name__)
+
+    for unknown in Repository.price.key(product=1), "price:1":
+        with pytest.raises(Refused, match="pass the session"):
+            writer.set(unknown, 60)
+    with Session(databases[0]) as first, Session(databases[1]) as second:
+        writer.set(Repository.price.key(Repository(first), 1), 60)
+        assert [Repository(each).price(1) for each in (first, second)] == [60, 7]
+    writer.set("tax:1", 2)
+    writer.set(Repository.fee.key(product=1), 3)
+    assert [Repository(None).tax(1), Repository.fee(1)] == [2, 3]
+    entry = Repository.tax.entry(Repository(None), 1)
+    assert entry.fresh_until - entry.read_began == pytest.approx(600)
+
+
+def test_write_behind_serves_every_database_without_the_check(client, databases, monkeypatch):
+    monkeypatch.setattr(keys.FunctionKeys, "lacks_database", lambda *_: False)
+    cache = client.cache("behind", shards=1)
+    cached = cache.cached("price:{product}")(price)
+    cache.behind(lambda batch: None, gate=None, auto_flush=False).set("price:1", 60)
+    assert prices_in(cached, databases) == [60, 60]
+
+
+def test_key_of_one_character_shows_its_database(cache, databases):
+    cached = cache.cached("{product}")(price)
+    with Session(databases[0]) as first, Session(databases[1]) as second:
+        for_first, _ = cached.key(first, 1), cached.key(second, 1)
+    cache.set(for_first, 62)
+    assert prices_in(cached, databases) == [62, 7]
+
+
+def test_key_is_remembered_for_as_long_as_its_caller_keeps_it(client, monkeypatch):
+    monkeypatch.setattr(codecs, "_MAX_KEYS", 5)
+    cache = client.cache("many")
+    cached = cache.cached(lambda product: f"stock:{product}")(stock)
+    values = {cached.key(product): 6 for product in range(20)}
+    for product in range(20, 500):
+        cached.key(product)
+    cache.set_many(values)
+    assert [cached(product) for product in range(20)] == [6] * 20
+    assert len(cache._function_codecs._by_object) < 50
 
 
 def test_written_entry_is_refreshed_in_the_callers_thread(client):
@@ -414,6 +558,24 @@ def test_service_may_hold_loggers_caches_and_cached_properties(cache):
     rates.account = "acme"
     with pytest.raises(Refused, match="omits the parameter 'self'"):
         rates.rate("EUR")
+
+
+@pytest.mark.parametrize(("is_checked", "expected"), [(True, [1, 2]), (False, [1, 1])])
+def test_assigned_cached_property_keeps_results_apart(cache, monkeypatch, is_checked, expected):
+    if not is_checked:
+        monkeypatch.setattr(inputs, "_of_constant", lambda _: None)
+
+    class Service:
+        shop = functools.cached_property(lambda _: 0)
+
+        def __init__(self, shop):
+            self.shop = shop
+
+        @cache.cached("shop")
+        def get(self) -> int:
+            return self.shop
+
+    assert [Service(shop).get() for shop in (1, 2)] == expected
 
 
 def test_generic_repository_gets_hits_for_its_own_type(cache):

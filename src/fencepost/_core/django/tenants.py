@@ -68,7 +68,8 @@ async def in_request() -> str:
     """Return the tenant of an async call. Raises if asgiref refuses, because the request has ended."""
     if (cache := default_cache()) is None:
         return ""
-    options = {name.lower(): value for name, value in cache.get("OPTIONS", {}).items()}
+    # Django's own backends refuse an unknown option, so it may also stand beside OPTIONS.
+    options = {name.lower(): value for name, value in {**cache, **cache.get("OPTIONS", {})}.items()}
     if options.get("thread_local_keys") is False:
         return of_thread()
     return await make_keys(_default_keys(cache), of_thread)

@@ -1,5 +1,6 @@
 """A cached function keeps Django's languages, time zones and tenants apart."""
 
+import asyncio
 import contextlib
 import functools
 import threading
@@ -10,13 +11,14 @@ from contextvars import ContextVar, copy_context
 import pytest
 from asgiref.local import Local
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.core.cache import cache as django_cache
 from django.test import override_settings
 from django.utils import timezone, translation
 
 from fencepost import AsyncClient, Client
-from fencepost._core.django import undocumented
+from fencepost._core.django import tenants, undocumented
 from fencepost.cache import decorator
-from support.until import until_sync
+from support.until import until, until_sync
 
 local = threading.local()
 variable = ContextVar("tenant", default="public")
@@ -137,17 +139,88 @@ def test_written_value_serves_only_its_tenant_in_every_language(native, write):
         assert pages(cached, tenant, ["globex", "acme"]) == [*loads, "written"]
 
 
-def test_background_load_in_another_tenant_is_discarded(native):
+@pytest.mark.parametrize("key", [lambda number: f"page:{number}", "{number}"])
+def test_unsaved_value_serves_only_its_tenant_without_a_known_function(native, key):
+    cache = native.cache("pages", beta=0, shards=1)
+    cached = cache.cached(key)(page)
+    with tenant("acme"):
+        cache.behind(len, gate=None, auto_flush=False).set(
+            key(1) if callable(key) else 1, "written"
+        )
+    assert pages(cached, tenant, ["globex", "acme"]) == [*loads, "written"]
+
+
+def test_background_load_in_another_tenant_is_discarded_and_callers_refresh(native, caplog):
     cache = native.cache("pages", ttl=600, stale=600)
     cached = cache.cached()(page)
     with tenant("acme"):
         first = cached(1)
         cache.invalidate(cached.key(1), hard=False)
         assert cached(1) == first
-        until_sync(lambda: cache.stats()["failed"])
-        assert cached(1) == first
-        assert cache.cached(stale=0)(page).entry(1).status == "loaded"  # That is the advice.
+        until_sync(lambda: cached.entry(1).status == "loaded")
     assert loads == [first] * 2
+    assert "callers now wait for each refresh" in caplog.text
+
+
+def test_function_that_activates_a_language_is_still_refreshed(native):
+    cache = native.cache("pages", ttl=600, stale=600)
+
+    @cache.cached()
+    def count(language: str) -> int:
+        translation.activate(language)
+        return page(1) and len(loads)
+
+    call = translation.override("en")(count)
+    assert call("de") == 1
+    cache.invalidate(count.key("de"), hard=False)
+    until_sync(lambda: call("de") > 1)
+
+
+def test_service_may_hold_the_cache_of_django(native):
+    class Service:
+        def __init__(self):
+            self.cache = django_cache
+
+        @native.cache("pages", beta=0).cached("page:{number}")
+        def get(self, number: int) -> str:
+            return page(number)
+
+    assert [Service().get(1), Service().get(1)] == loads * 2
+
+
+@pytest.mark.anyio
+async def test_cancelled_request_leaves_the_waiters_their_own_tenants_result(server_url, namespace):
+    started, may_end = asyncio.Event(), asyncio.Event()
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("pages")
+
+        @cache.cached()
+        async def name() -> str:
+            started.set()
+            await may_end.wait()
+            return await sync_to_async(current)()
+
+        async def request():
+            async with ThreadSensitiveContext():
+                await sync_to_async(setattr)(local, "tenant", "acme")
+                return await name()
+
+        with with_tenants():
+            first = asyncio.create_task(request())
+            await started.wait()
+            others = [asyncio.create_task(request()) for _ in range(3)]
+            await until(lambda: cache.stats()["misses"] == 4)
+            first.cancel()
+            await asyncio.wait([first])
+            may_end.set()
+            assert await asyncio.gather(*others) == ["acme"] * 3
+
+
+@pytest.mark.anyio
+async def test_thread_local_keys_may_stand_beside_the_options():
+    default = {"KEY_FUNCTION": lambda *_: threading.get_ident(), "thread_local_keys": False}
+    with override_settings(CACHES={"default": default}):
+        assert await tenants.of_task() == str(threading.get_ident())
 
 
 @pytest.mark.anyio
