@@ -110,6 +110,24 @@ class Site:
         else:
             self.offer.invalidate(product)
 
+    def select_tenant(self, name):
+        """Make this process a Django site for good."""
+        from django.conf import settings
+
+        if not settings.configured:
+            settings.configure()
+        settings.CACHES = {"default": {"KEY_FUNCTION": lambda key, *_: f"{name}:{key}"}}
+
+    def write_total(self, number):
+        self.writers[1].set("total:7", number)
+
+    def cached_total(self):
+        return self.totals.cached("total:{id}")(lambda id: 0)(7)
+
+    def save_totals(self):
+        self.writers[1].drain(60)
+        return [entry.value for entry in self.saved]
+
     def _save(self, batch):
         with self.engine.begin() as connection:
             for entry in self.gate.admit(connection, batch):

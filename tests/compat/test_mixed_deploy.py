@@ -81,6 +81,18 @@ def test_changes_reach_the_results_of_a_key_function_in_both_releases(pair):
     assert offers(500) == [500] * 4
 
 
+def test_last_release_reads_and_saves_an_unsaved_value_of_a_tenant(server_url, namespace, tmp_path):
+    with started("compat.site_features") as own:
+        for process in own.old, own.new:
+            process.select_tenant("acme")
+            process.open(server_url, namespace, f"sqlite:///{tmp_path}/site.db")
+        own.new.write_total(5)
+        assert [own.old.cached_total(), own.new.cached_total()] == [5, 5]
+        own.new.select_tenant("globex")
+        assert own.new.cached_total() == 0
+        assert own.old.save_totals() == [5]
+
+
 def test_write_behind_saves_the_last_value_of_either_release(pair, database):
     first, second = pair
     first.write("a", "first")
