@@ -113,6 +113,25 @@ def test_worker_reloads_changed_code(start, tmp_path):
     assert (tmp_path / "version-22").exists()
 
 
+@pytest.mark.parametrize(
+    ("send", "name"), [("killpg", "SIGHUP"), ("killpg", "SIGINT"), ("kill", "SIGTERM")]
+)
+def test_reloading_worker_finishes_its_task_after_a_signal(start, tmp_path, send, name):
+    stop = f"""
+import os, signal
+@task
+def stop():
+    os.{send}(os.getppid(), signal.{name})
+    time.sleep(1)  # A parent that kills its child does so meanwhile.
+    mark.call()
+"""
+    (tmp_path / "web.py").write_text(WEB + stop)
+    assert start("-c", "import web; web.stop.enqueue()").wait(100) == 0
+    worker = start("-m", "django", "fencepost_worker", "--reload", popen=subprocess.Popen)
+    assert worker.wait(100) == 0
+    assert (tmp_path / "version-1").exists()
+
+
 def test_previous_release_shares_the_cache_and_the_queue(start, make_cache, tmp_path):
     cache = make_cache(OPTIONS={"COMPRESSOR": "zlib"})
     cache.set_many({"small": "new", "large": "x" * 9000, "deleted": 1})
