@@ -1,6 +1,7 @@
 """Tasks whose database or cache server stops."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 from django.conf import settings
@@ -219,3 +220,13 @@ def test_task_fails_without_another_start_if_the_outage_lasts(own_postgres, data
     finally:
         own_postgres.start()
     assert result.errors[-1].exception_class is OperationalError
+
+
+@pytest.mark.parametrize("down", [{"analytics"}, {"analytics", "default"}])
+def test_task_starts_again_when_any_of_its_failed_databases_answers(monkeypatch, down):
+    monkeypatch.setattr(
+        runner, "_database_error", lambda alias: alias in down and OperationalError()
+    )
+    monkeypatch.setattr(runner, "db", SimpleNamespace(connections=["analytics", "default"]))
+    record = SimpleNamespace(attempts=[Attempt(1, "", 0, databases=("analytics", "default"))])
+    assert bool(runner._continued_outage(record, Attempt(2, "", 0))) == ("default" in down)
