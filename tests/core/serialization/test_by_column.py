@@ -153,7 +153,7 @@ INEXACT = {
 def test_value_that_would_change_is_returned_uncached_and_refused_by_set(client, reason, caplog):
     cache, value = client.cache("values"), INEXACT[reason]
 
-    @cache.cached("function")
+    @cache.cached("function", complete_key=True)
     def function():
         return value
 
