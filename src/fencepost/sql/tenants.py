@@ -16,6 +16,7 @@ because a guess would repeat or lose an effect.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 import sqlalchemy as sa
@@ -114,7 +115,7 @@ class TenantKey:
         result, *caller = self._connection.execute(query).first() or [None] * 4
         query = sa.select(claims.key, claims.result, claims.at == keys.at, claims.at >= keys.at)
         query = query.join_from(self._table, claims.key.table, _is_claim(claims.key, self._prefix))
-        rows = self._connection.execute(
+        rows: Sequence[Any] = self._connection.execute(
             query.where(keys.key == self._key).order_by(claims.at)
         ).all()
         # An older claim has outlived a plain key that 2.0.0 has forgotten and stored again.
