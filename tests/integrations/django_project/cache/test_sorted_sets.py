@@ -86,6 +86,45 @@ def test_switch_copies_sorted_sets(site):
     assert new.zrange("z", 0, -1, withscores=True) == old.zrange("z", 0, -1, withscores=True)
 
 
+def write_after_each_read(monkeypatch, old, write):
+    zrange = old.zrange
+    monkeypatch.setattr(old, "zrange", lambda *a, **k: (zrange(*a, **k), write())[0])
+
+
+@needs_sorted_sets
+def test_switch_keeps_the_writes_to_a_busy_sorted_set(site, monkeypatch):
+    old, both, new = site
+    old.zadd("z", {f"user{n}": 100 + 10 * n for n in range(50)})
+    old.zincrby("z", 1, ["unhashable"])
+    numbers = iter(range(0, 50, 2))
+
+    def write():
+        n = next(numbers)
+        both.zincrby("z", 1, f"user{n}")
+        both.zrem("z", f"user{n + 1}")
+
+    write_after_each_read(monkeypatch, old, write)
+    assert both.switch() == (1, [])
+    monkeypatch.undo()
+    assert new.zrange("z", 0, -1, withscores=True) == old.zrange("z", 0, -1, withscores=True)
+
+
+@needs_sorted_sets
+def test_switch_is_refused_if_a_sorted_set_never_agrees(site, monkeypatch):
+    old, both, _ = site
+    old.zadd("z", {"ann": 1})
+    zscore = old.zscore
+    write_after_each_read(monkeypatch, old, lambda: old.zincrby("z", 1, "ann"))
+    monkeypatch.setattr(
+        old, "zscore", lambda *a, **k: (zscore(*a, **k), old.zincrby("z", 1, "ann"))[0]
+    )
+    with pytest.raises(Refused, match="'z' changed faster"):
+        both.switch()
+    assert not both.switched()
+    monkeypatch.undo()
+    assert both.switch() == (1, [])
+
+
 def test_member_keeps_its_score_when_the_secret_key_changes(cache, configure):
     cache.zadd("z", {ID: 1, ("x",): 5})
     configure(SECRET_KEY="second", SECRET_KEY_FALLBACKS=["first"])

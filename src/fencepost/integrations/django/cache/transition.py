@@ -13,7 +13,8 @@ import functools
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cached_property, partial, partialmethod
+from functools import cached_property, partialmethod
+from operator import methodcaller
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -33,6 +34,7 @@ from fencepost.integrations.django.cache.backend import FencepostCache
 from fencepost.integrations.django.cache.base import Timeout, seconds
 from fencepost.integrations.django.cache.extras import DualLock
 from fencepost.integrations.django.cache.protocol import MISSING, Expiry
+from fencepost.integrations.django.cache.serializer import member_forms
 from fencepost.port import command, run_sync
 
 _READS: Final = (
@@ -48,7 +50,7 @@ _WRITES: Final = (
 )  # fmt: skip
 _INFO_FIELD: Final = re.compile(rb"^(\w+):(\d+)", re.MULTILINE)
 _OVERHEAD: Final = 100  # Bytes per entry for the signature and the longer key.
-_COPY_ROUNDS: Final = 3
+_COPY_ROUNDS: Final = 20
 _USABLE_SHARE: Final = 0.9  # The rest of maxmemory is left for the site's own writes.
 
 _DURABLE: Final = re.compile(r"\{[^:{}]+:(likes|jobs|cache):")
@@ -105,6 +107,7 @@ class TransitionCache(BaseCache):
 
         Raises:
             Refused: The copy does not fit. A full server would evict sessions or reject all writes.
+                A sorted set that changes too fast to be copied raises it too.
         """
         # A failure that is taken for a miss would lose entries.
         self.new._options = self.new._options._replace(ignore_exceptions=False)
@@ -128,7 +131,7 @@ class TransitionCache(BaseCache):
                 raise _no_room("grew larger than its original, and was removed", free)
             try:
                 self._copy_any(key, version)
-            except RedisError:
+            except RedisError, _KeptChanging:
                 raise
             except Exception:  # For example, the key is a lock, or its class no longer exists.
                 skipped.append(key)
@@ -299,18 +302,49 @@ class TransitionCache(BaseCache):
                 key, *(members - self.old.smembers(key, version=version)), version=version
             )
         elif kind == "zset":
-            read = partial(self.old.zrange, key, 0, -1, withscores=True, version=version)
-            for _ in range(_COPY_ROUNDS):  # The site may change a score during the copy.
-                self.new.delete(key, version)
-                for page in batches(pairs := read(), 1000):
-                    self.new._count("ZADD", name, self.new._scored_members(name, page))
-                if read() == pairs:
-                    break
+            self._copy_sorted(key, version)
         elif kind == "hash":
             self.new.hset(key, mapping=self.source.fields(key, version), version=version)
         else:
             raise TypeError(f"a {kind} cannot be copied")
         self.new.expire(key, self.source.ttl(key, version), version)
+
+    def _copy_sorted(self, key: str, version: Any) -> None:
+        """Copy a sorted set once, and then repair the members that the site changed meanwhile."""
+        name = self.new._key(key, version)
+        read = methodcaller("zrange", key, 0, -1, withscores=True, version=version)
+
+        def scores(cache: Any) -> dict[tuple[bytes, float], Any]:  # A member may be unhashable.
+            return {(member_forms(member)[0], score): member for member, score in read(cache)}
+
+        def repair(member: Any) -> bool:
+            score = methodcaller("zscore", key, member, version=version)
+            before, copied, current = map(score, (self.old, self.new, self.old))
+            if before == copied == current:
+                return False
+            if current is None:
+                self.new.zrem(key, member, version=version)
+            else:
+                self.new._count("ZADD", name, self.new._scored_members(name, [(member, current)]))
+            return True
+
+        for page in batches(read(self.old), 1000):
+            self.new._count("ZADD", name, self.new._scored_members(name, page))
+        for _ in range(_COPY_ROUNDS):
+            old, new = scores(self.old), scores(self.new)
+            members = old | new
+            # A repair can race with a write too, so only a round without one ends the copy.
+            if not sum(repair(members[each]) for each in old.keys() ^ new.keys()):
+                return
+        raise _KeptChanging(
+            f"the sorted set {key!r} changed faster than it could be copied; if every process has "
+            "the TransitionCache settings, run the command again at a quieter time. Otherwise "
+            "finish that deployment first"
+        )
+
+
+class _KeptChanging(Refused):
+    """The copy of a key never agreed with its original."""
 
 
 def _no_room(problem: str, free: float) -> Refused:
