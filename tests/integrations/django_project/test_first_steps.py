@@ -33,7 +33,7 @@ from django.core.management import call_command
 from django.db import transaction
 from blog.tasks import charge
 from blog.views import likes
-call_command("makemigrations", "blog")
+call_command("makemigrations", "blog", "qa")
 call_command("migrate")
 call_command("makemigrations", check=True)
 call_command("dumpdata", all=True)
@@ -83,12 +83,15 @@ def smtp():
 def site(tmp_path, smtp):
     has_mailers = django.VERSION >= (6, 1)
     admin_settings, own_site = blocks("dashboard.md", "Show it in Django's admin")
+    votes = read_page("reactions.md")
+    (tmp_path / "qa").mkdir()
     printed = [
         *blocks("django.md", "Use the cache")[:2],
         *blocks("django-tasks.md", "Run tasks")[:2],
         blocks("django-tasks.md", "Send mail")[not has_mailers],
         *blocks("django-likes.md", "Use your existing models"),
         *blocks("django-likes.md", "Like a post and show a page"),
+        *re.findall(r"```py\n# (?:mysite/settings|qa/models).*?```", votes, re.DOTALL),
         admin_settings,
     ]
     # Each guide names the server in the same words, and says to do that only once.
