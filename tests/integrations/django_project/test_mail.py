@@ -2,6 +2,8 @@
 
 import base64
 import contextlib
+import copy
+import dataclasses
 import http.server
 import io
 import json
@@ -13,9 +15,12 @@ from unittest import mock
 import django
 import pytest
 from anymail.message import AnymailMessage
+from anymail.signals import post_send
 from django.conf import settings
 from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
+from django.core.mail.backends.base import BaseEmailBackend
+from django.core.mail.backends.smtp import EmailBackend
 from django.core.management import call_command
 from django.db import transaction
 from django.utils import timezone, translation
@@ -25,6 +30,7 @@ from fencepost.dashboard.blocking import BlockingMonitor, Visit
 from fencepost.integrations.django import get_client
 from fencepost.integrations.django.mail import QueuedBackend, backend, sealing
 from fencepost.integrations.django.tasks import framework
+from fencepost.integrations.django.tasks.options import declared
 from support.servers.smtp import SmtpServer
 from support.servers.valkey import ServerProcess
 
@@ -33,13 +39,17 @@ SMTP = "django.core.mail.backends.smtp.EmailBackend"
 HAS_MAILERS = django.VERSION >= (6, 1)
 LINK = "https://site.test/reset/MQ/" + "s3cr3t"  # A traceback quotes this file's lines.
 ANN, BOB = "ann@example.test", "bob@example.test"
+GONE = "gone@example.test"
 needs_mailers = pytest.mark.skipif(not HAS_MAILERS, reason="MAILERS needs Django 6.1")
 pytestmark = pytest.mark.filterwarnings("ignore::PendingDeprecationWarning")
 
 
 @pytest.fixture(autouse=True)
 def no_early_retry_or_name_lookup(configure, monkeypatch):
-    configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": {"backoff": 600}}})
+    from fencepost.integrations.django.mail.delivery import deliver
+
+    own = declared[deliver.module_path]
+    monkeypatch.setitem(own, "backoff", dataclasses.replace(own["backoff"], base=600))
     monkeypatch.setattr(mail.DNS_NAME, "_fqdn", "site.test", raising=False)
 
 
@@ -110,6 +120,7 @@ def test_mail_leaves_at_the_commit_in_the_requests_language(smtp, sql, work):
     [
         (ANN, "451 later", False),
         (ANN, "550 unknown", True),
+        (ANN, "530 sign in first", False),
         ("MAIL", "452 full", False),
         ("MAIL", "530 sign in first", False),
         ("MAIL", "553 not your address", True),
@@ -129,15 +140,130 @@ def test_only_a_temporary_refusal_is_retried(smtp, work, step, reply, is_dead):
     assert len({each["Message-ID"] for each in smtp.seen}) <= 1
 
 
-def test_each_recipient_has_its_own_outcome(smtp, work):
-    smtp.replies = {BOB: "451 later", "gone@example.test": "550 unknown", "QUIT": "500 broken"}
-    send(ANN, BOB, "gone@example.test")
+@pytest.mark.parametrize("accepted", [[], [ANN]])
+def test_each_recipient_has_its_own_outcome(smtp, work, accepted):
+    smtp.replies = {BOB: "451 later", GONE: "550 unknown", "QUIT": "500 broken"}
+    send(*accepted, BOB, GONE)
     work()
-    del smtp.replies[BOB]
+    dead = jobs("dead", "default")
+    assert (counts(), GONE in dead, BOB in dead) == ((1, 1), True, False)
+    smtp.replies.clear()
     queue().retry_now()
     work()
-    assert (smtp.recipients, counts()) == ([ANN, BOB], (0, 1))
+    assert (smtp.recipients, counts()) == ([*accepted, BOB], (0, 1))
     assert len({(each["Message-ID"], each["To"]) for each in smtp.seen}) == 1
+
+
+def personal_copies(messages):
+    for message in messages:
+        for address in message.to:
+            personal = copy.copy(message)
+            personal.to, personal.body = [address], f"Unsubscribe {address}"
+            yield personal
+
+
+class Splitting(EmailBackend):
+    def send_messages(self, messages):
+        return super().send_messages([*personal_copies(messages)])
+
+
+class Wrapping(BaseEmailBackend):
+    def __init__(self, **options):
+        self.inner = Splitting(**options)
+
+    def send_messages(self, messages):
+        return self.inner.send_messages(messages)
+
+
+class FailingAfterwards(EmailBackend):
+    def send_messages(self, messages):
+        super().send_messages(messages)
+        raise LookupError
+
+
+def deliver_through(configure, smtp, kind, **options):
+    path = f"{kind.__module__}.{kind.__name__}"
+    if HAS_MAILERS:
+        use_mailer(configure, path, host="127.0.0.1", port=smtp.port, **options)
+    else:
+        own = {**settings.FENCEPOST, "EMAIL_BACKEND": path}
+        configure(FENCEPOST=own, EMAIL_TIMEOUT=options.get("timeout"))
+
+
+@pytest.mark.parametrize("kind", [Splitting, Wrapping])
+def test_backend_can_edit_copies_of_a_mail(smtp, configure, work, kind):
+    deliver_through(configure, smtp, kind)
+    smtp.replies["DATA"] = "451 later"
+    send(ANN, BOB)
+    work()
+    smtp.replies.clear()
+    queue().retry_now()
+    work()
+    assert [(to, each["To"], each.get_content().strip()) for to, each in smtp.mails] == [
+        (to, to, f"Unsubscribe {to}") for to in (ANN, BOB)
+    ]
+    assert smtp.seen[0]["Message-ID"] == smtp.seen[1]["Message-ID"]
+
+
+@pytest.mark.parametrize("kind", [Splitting, FailingAfterwards])
+def test_error_after_a_delivery_repeats_no_mail_and_loses_none(smtp, configure, work, kind):
+    deliver_through(configure, smtp, kind)
+    smtp.replies = {BOB: "451 later", GONE: "550 unknown"}
+    send(ANN, GONE, BOB, "last@example.test")
+    work()
+    del smtp.replies[BOB]
+    for _ in range(2):
+        queue().retry_now()
+        work()
+    assert sorted(smtp.recipients) == [ANN, BOB, "last@example.test"]
+    assert GONE in jobs("dead", "default")
+
+
+class Timed(EmailBackend):
+    def open(self):
+        if opened := super().open():
+            self.timeouts.append(self.connection.sock.gettimeout())
+        return opened
+
+    def close(self):
+        if self.connection:
+            self.timeouts.append(self.connection.sock.gettimeout())
+        super().close()
+
+
+@pytest.mark.parametrize(("timeout", "in_worker"), [(None, [30, 600]), (77, [77, 77])])
+def test_slow_server_has_ten_minutes_to_confirm(smtp, configure, work, timeout, in_worker):
+    deliver_through(configure, smtp, Timed, timeout=timeout)
+    Timed.timeouts = []
+    mail.EmailMessage(to=[ANN], attachments=[("big.pdf", os.urandom(2**20))]).send()
+    send()
+    work()
+    assert Timed.timeouts == [timeout, timeout, *in_worker]
+
+
+def test_sites_backoff_does_not_shorten_the_retries(smtp, configure, work):
+    configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": {"backoff": 0}}})
+    smtp.replies["DATA"] = "451 later"
+    send()
+    work()
+    assert (len(smtp.seen), counts()) == (1, (1, 0))
+
+
+@needs_mailers
+def test_mailers_fail_silently_applies_only_to_the_caller(smtp, configure, work):
+    deliver_through(configure, smtp, EmailBackend, fail_silently=True)
+    configure(ADMINS=[ANN])
+    smtp.replies[ANN] = "451 later"
+    mail.mail_admins("Error", "Traceback")
+    send()
+    work()
+    assert counts() == (1, 0)
+
+
+def test_invalid_address_is_dead_with_a_hint(smtp, work):
+    mail.EmailMessage(to=[ANN], bcc=[f"{ANN}, {BOB}"]).send()
+    work()
+    assert "an address or an option" in jobs("dead", "default", "--json")
 
 
 def test_each_send_has_its_own_message_id_unless_it_names_one(smtp, work):
@@ -275,6 +401,7 @@ def provider(configure):
         def do_POST(self):
             api.requests.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
             reply = {"ErrorCode": 0, "Message": "OK", "MessageID": "1", "To": ANN, "Echo": LINK}
+            reply |= api.reply
             self.send_response(api.status)
             self.end_headers()
             self.wfile.write(json.dumps(reply).encode())
@@ -284,6 +411,7 @@ def provider(configure):
 
     with http.server.HTTPServer(("127.0.0.1", 0), Api) as api, contextlib.ExitStack() as stack:
         api.requests, path = [], "anymail.backends.postmark.EmailBackend"
+        api.reply = {}
         url = f"http://127.0.0.1:{api.server_port}/"
         stack.enter_context(mock.patch.dict(os.environ, no_proxy="127.0.0.1"))
         configure(ANYMAIL={"POSTMARK_SERVER_TOKEN": "test", "POSTMARK_API_URL": url})
@@ -312,6 +440,32 @@ def test_provider_gets_the_mails_attributes(provider, work, caplog, status, left
     assert "Headers" not in request
     assert counts() == left
     assert LINK not in caplog.text + jobs("dead", "default", "--json")
+
+
+def test_error_after_the_provider_has_accepted_a_mail_is_only_logged(provider, work, caplog):
+    def receiver(**_):
+        raise LookupError(LINK)
+
+    provider.status = 200
+    post_send.connect(receiver)
+    try:
+        send()
+        work()
+    finally:
+        post_send.disconnect(receiver)
+    assert (len(provider.requests), counts()) == (1, (0, 0))
+    [logged] = [each.getMessage() for each in caplog.records if each.name == "fencepost.django"]
+    assert "its backend raised LookupError" in logged
+    assert LINK not in logged
+
+
+def test_recipient_that_the_provider_refuses_is_dead(provider, work):
+    provider.status = 422
+    text = f"Found inactive addresses: {ANN}. Inactive recipients have bounced."
+    provider.reply = {"ErrorCode": 406, "Message": text}
+    send()
+    work()
+    assert "AnymailRecipientsRefused" in jobs("dead", "default", "--json")
 
 
 @needs_mailers

@@ -85,18 +85,17 @@ class QueuedBackend(BaseEmailBackend):
             # Error reports must also work without a task framework.
             from fencepost.integrations.django.mail.delivery import enqueue
 
-            enqueue(outgoing)
+            enqueue(outgoing, outgoing.message.recipients())
         except (FencepostError, ImproperlyConfigured) as error:
             _warn(str(error))
             return _at_commit(partial(self._send_here, outgoing))
         return 1
 
     def _send_here(self, outgoing: Outgoing) -> int:
-        count, _ = outgoing.send(self._real_backend())
-        return count
+        return outgoing.send(self._real_backend())
 
     def _real_backend(self) -> Any:
-        return open_backend(self._using, self.fail_silently, **self._options)
+        return open_backend(self._using, self.fail_silently or None, **self._options)
 
 
 def check_mailers(**_: object) -> list[Any]:
