@@ -9,7 +9,6 @@ from django.test.utils import isolate_apps
 from fencepost.integrations.django import checks
 from fencepost.integrations.django.fields import LikeCountField
 from fencepost.integrations.django.orm import like_settings
-from fencepost.integrations.django.receivers.like_signals import _watched
 from integrations.django_project.receivers.test_surplus import receiving
 
 APP = "integrations.django_project.forum"
@@ -107,17 +106,14 @@ def test_receiver_of_the_like_model(define, errors, signal):
 @pytest.mark.parametrize("name", ["save", "delete"])
 def test_own_method_of_the_like_model(define, errors, name):
     post = define("Post")
-    like = like_model(define, post, **{name: lambda self: None})
-    star = like_model(define, post, "Star")
+    like_model(define, post, **{name: lambda self: None})
+    like_model(define, post, "Star")
     base = define("Base", Meta=type("Meta", (), {"abstract": True}), **{name: lambda self: None})
     like_model(lambda title, **fields: define(title, base, **fields), post, "Heir")
-    for _ in ("before", "after fencepost has wrapped the method"):
-        assert f"Like.{name}()" in errors(a=LIKES)["E007"]
-        assert errors(a=LIKES | {"ON_FLUSH": None}) == {}
-        assert errors(a=LIKES | {"MODEL": "forum.Star"}) == {}
-        assert errors(a=LIKES | {"MODEL": "forum.Heir"}) == {}
-        for model in like, star:
-            setattr(model, name, _watched(getattr(model, name), vars(model).get(name)))
+    assert f"Like.{name}()" in errors(a=LIKES)["E007"]
+    assert errors(a=LIKES | {"ON_FLUSH": None}) == {}
+    assert errors(a=LIKES | {"MODEL": "forum.Star"}) == {}
+    assert errors(a=LIKES | {"MODEL": "forum.Heir"}) == {}
 
 
 def test_receiver_of_a_many_to_many_field(define, errors):

@@ -60,6 +60,64 @@ def test_save_that_names_the_count_raises_it_to_its_rows(database, rows, caplog)
 
 
 @on_every_database
+@pytest.mark.parametrize("rows", [Post.objects.all, lambda: Post.objects.only("like_count")])
+def test_named_count_is_raised_without_an_assignment(database, rows, caplog):
+    post = rows().get(pk=post_with_unseen_rows().pk)
+    post.save(update_fields=iter(["like_count"]))
+    assert counts(post) == (3, 3, 3)
+    assert "is 3 and not 0" in caplog.text
+
+
+@on_every_database
+def test_update_or_create_names_the_count_only_in_its_defaults(database, caplog):
+    post = post_with_unseen_rows()
+    with CaptureQueriesContext(connection) as queries:
+        Post.objects.update_or_create(pk=post.pk, defaults={"title": "edited"})
+    assert not any(Fan._meta.db_table in each["sql"] for each in queries)
+    assert counts(post)[1] == 0
+    Post.objects.update_or_create(pk=post.pk, defaults={"like_count": 3})
+    assert counts(post) == (3, 3, 3)
+    assert "QuerySet.update()" not in caplog.text
+
+
+@on_every_database
+@pytest.mark.parametrize("name", ["delete", "hard_delete"])
+def test_own_method_sees_the_count_after_its_deletion(site, monkeypatch, name):
+    def method(like):
+        with transaction.atomic(durable=True):
+            super(model("Thumb"), like).delete()
+            return model("Answer").objects.get().total
+
+    monkeypatch.setattr(model("Thumb"), name, method, raising=False)
+    reactions, answer, readers = site.start("thumbs")
+    first, *_ = [site.create(reader, True) for reader in readers]
+    assert reactions.status(answer).total == 3
+    assert getattr(first, name)() == 2
+    assert reactions.status(answer).total == 2
+
+
+@on_every_database
+@pytest.mark.parametrize("shape", ["Vote", "Thumb"])
+def test_custom_cascade_from_a_user_lowers_the_count(site, monkeypatch, shape):
+    key = model(shape)._meta.get_field("user").remote_field
+    monkeypatch.setattr(key, "on_delete", lambda *args: models.CASCADE(*args))
+    reactions, answer, readers = site.start(f"{shape.lower()}s")
+    for reader in readers:
+        site.create(reader, site.up)
+    assert reactions.status(answer).total == 3
+    readers[0].delete()
+    assert model("Answer").objects.get().total == reactions.status(answer).total == 2
+
+
+@on_sqlite
+def test_unfilled_counts_do_not_stop_the_creation_of_a_test_database(database, monkeypatch):
+    post_with_unseen_rows()
+    config = connection.settings_dict
+    monkeypatch.setitem(config["TEST"], "NAME", config["NAME"])
+    call_command("migrate", verbosity=0)
+
+
+@on_every_database
 def test_migrate_fails_until_the_counts_are_filled(database):
     post = post_with_unseen_rows()
     with pytest.raises(CommandError, match=r"`manage\.py fencepost_likes repair posts`"):

@@ -10,9 +10,10 @@ import sys
 from typing import Any
 
 from django.core.management import CommandError
+from django.db import connections
 from django.db.models.signals import post_migrate
 
-from fencepost.integrations.django.apps import tables_are_current
+from fencepost.integrations.django.apps import is_test_database, tables_are_current
 from fencepost.integrations.django.checks import check_like_tables, unfilled_counts
 from fencepost.integrations.django.management.replaced import replaced_command
 
@@ -49,6 +50,9 @@ class Command(_Replaced):
             )
             sys.exit(1)
         only_reports = options.get("plan") or options.get("check_unapplied") or options.get("prune")
-        if not only_reports and (unfilled := unfilled_counts(options["database"])):
+        # Each test run builds a new database, so no repair could reach it.
+        if only_reports or is_test_database(connections[options["database"]]):
+            return output
+        if unfilled := unfilled_counts(options["database"]):
             raise CommandError("\n".join(unfilled))
         return output
