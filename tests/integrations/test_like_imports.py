@@ -7,10 +7,12 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.orm import Session
+from sqlalchemy.orm.attributes import set_committed_value
 
 from fencepost import Refused
 from fencepost.likes.following import moves
 from integrations.own_view import OPTIONS, POSTS, USERS, Site
+from support.until import until_sync
 
 pytestmark = pytest.mark.usefixtures("followed_sql")
 on_postgres = pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
@@ -123,6 +125,46 @@ def test_open_batch_locks_no_item(site, client):
         second.commit()
         first.commit()
     assert site.counters() == [503, 3]
+
+
+@on_postgres
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_item_is_locked_at_once_where_a_late_lock_could_fail(site, client, level):
+    attach(client, site)
+    free = sa.select(site.Post.id).filter_by(id=1).with_for_update(key_share=True, skip_locked=True)
+    with Session(site.engine) as session, session.begin(), site.engine.connect() as other:
+        session.execute(sa.text(f"SET TRANSACTION ISOLATION LEVEL {level}"))
+        session.execute(sa.insert(site.Like).values(post_id=1, user_id=1))
+        assert bool(other.scalar(free)) == (level == "READ COMMITTED")
+    assert site.counters() == [1, 0]
+
+
+@on_postgres
+@pytest.mark.parametrize("adds", [True, False])
+def test_deletion_of_a_post_waits_for_an_open_edit_without_a_deadlock(site, client, adds):
+    attach(client, site)
+    site.click(1, 2)
+    waiting = sa.text(
+        "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+    )
+
+    def delete():
+        with Session(site.engine) as session, session.begin():
+            post = session.get(site.Post, 1)
+            set_committed_value(post, "likes", [])  # As if the model had no such relationship.
+            session.delete(post)
+
+    with ThreadPoolExecutor(1) as moderator, Session(site.engine) as session:
+        if adds:
+            session.execute(sa.insert(site.Like).values(post_id=1, user_id=1))
+        else:  # The manual advises this lock.
+            session.get(site.Post, 1, with_for_update={"key_share": True})
+            session.execute(sa.delete(site.Like).filter_by(post_id=1, user_id=2))
+        deletion = moderator.submit(delete)
+        until_sync(lambda: session.scalar(waiting))
+        session.commit()
+        deletion.result()
+    assert not site.rows()
 
 
 @on_postgres

@@ -399,6 +399,13 @@ class Ledger:
         self.savepoints = Transaction()  # A session notes only those that it has made.
         self._may_have_committed = False
         self._awaited: set[Transaction] = set()
+        self._isolation: str | None = None
+
+    def can_lock_late(self, connection: Connection) -> bool:
+        """Return whether items can stay unlocked until the commit. ``moves`` explains why."""
+        if connection.dialect.name == "postgresql" and self._isolation is None:
+            self._isolation = connection.scalar(text("SHOW transaction_isolation"))
+        return self._isolation in ("read committed", "read uncommitted")
 
     def add(self, connection: Connection, follower: Follower) -> Entry:
         """Return a new entry, which takes effect with the commit."""

@@ -7,8 +7,9 @@ On PostgreSQL, items are locked only here, so that an open batch stops no flush.
 can then distort the difference that was seen around a statement. It changes the count too, as a
 trigger does. Such a count keeps its *surplus* instead, which is the part that has no rows.
 
-On the other databases, items are locked before the edit. MySQL's foreign keys take shared locks, so
-two transactions that locked an item only at the commit would wait for each other.
+Above READ COMMITTED, and on the other databases, items are locked before the edit. PostgreSQL would
+refuse to lock an item that a flush has changed since the snapshot. MySQL's foreign keys take shared
+locks, so two transactions that locked an item only at the commit would wait for each other.
 """
 
 from __future__ import annotations
@@ -59,13 +60,12 @@ class Moves:
         moved = counts.moved(now, {item: deltas.get(item, nothing) for item in now})
         compared = [*now.keys() & (self.edited | self.raced | self.unsure | self.surplus.keys())]
         rows = counts_of_rows(connection, tables, compared)
-        after = {
-            item: self._moved(
-                item, [n or 0 for n in now[item]], moved[item], rows.get(item), is_final
-            )
-            for item in now
-        }
-        after = dict(counts.moved(now, {item: differences(after[item], now[item]) for item in now}))
+        steps = {}
+        for item, stored in now.items():
+            numbers = [n or 0 for n in stored]
+            wanted = self._moved(item, numbers, moved[item], rows.get(item), is_final)
+            steps[item] = differences(wanted, numbers)
+        after = dict(counts.moved(now, steps))  # No count falls below zero.
         rule = SurplusRule([0]) if tables.totals is None else tables.totals.surplus_rule
 
         def corrected(found: Numbers) -> dict[Id, Sequence[int]]:

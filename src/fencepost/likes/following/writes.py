@@ -155,8 +155,8 @@ class _Work:
             moves_counts = False
             compares = may_be_claimed = compares and is_delete and write.is_flush
         is_known = not any(map(is_incomplete, found if compares else found[:1]))
-        locks = tables.dialect.name != "postgresql"  # ``moves`` explains the difference.
-        if compares and locks and not is_known:
+        locks = compares and not self._ledger.can_lock_late(self._connection)
+        if locks and not is_known:
             # A flush locks items before likes, and may add some meanwhile.
             self._lock(entry, self._items(write.queried(names[:1], lock=False)[0]))
         if not is_known:
@@ -231,6 +231,9 @@ class _Work:
         users = set() if user is None else own_users | reached[user]
         if users:  # The hook may read each item that it is given.
             self._account.catch_up()
+        if tables.dialect.name == "postgresql":
+            # This waits for open inserts of likes, whose commit needs the weaker lock below.
+            self._existing(tables.item, own_items)
         # A flush locks items before it checks their users. The same order avoids a deadlock.
         self._lock(entry, items | {like[0] for like in self._likes_of(users, lock=False)})
         self._existing(user, users)
