@@ -218,6 +218,7 @@ def test_fixes_name_the_step_that_keeps_the_data_and_the_writes(client, server_u
     client.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
     fixes = {found.check: found.fix for found in check_servers(server_url, namespace)}
     assert "CONFIG SET first" in fixes["persistence"]
+    assert any("Likes without durability=" in f.text for f in check_servers(server_url, namespace))
     assert "raise maxmemory first" in fixes["eviction"]
     client.command("CONFIG", "SET", "maxclients", 1)
     [refused] = check_servers(server_url, namespace)

@@ -1,6 +1,8 @@
 """Likes are committed on a server that could lose them, and refuse one that could evict them."""
 
 import contextlib
+import contextvars
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
@@ -107,6 +109,26 @@ def test_like_is_saved_when_a_blocking_transaction_ends(stock_server, store, sta
         assert saved(store) == {7}
         end(session)
         assert saved(store) == {7, 8}
+
+
+@pytest.mark.parametrize("database_url", ["postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("locked", [1, 2])
+def test_passed_transaction_delays_only_a_like_that_it_blocks(stock_server, database_url, locked):
+    engine = sa.create_engine(database_url)
+    store = store_on(engine)
+    store.create_tables()
+    with engine.begin() as connection:
+        connection.exec_driver_sql("INSERT INTO posts VALUES (1), (2)")
+    with open_likes(stock_server.url, store) as (_, likes), Session(engine) as session:
+        likes.like(1, 7)
+        with ThreadPoolExecutor(1) as dependency:
+            lock = sa.text(f"UPDATE posts SET id = id WHERE id = {locked}")
+            dependency.submit(contextvars.Context().run, session.execute, lock).result()
+        assert likes.like(1, 8).count == 2
+        assert saved(store) == ({7} if locked == 1 else {7, 8})
+        session.rollback()
+        assert saved(store) == {7, 8}
+    engine.dispose()
 
 
 def test_control_commit_waits_for_the_callers_transaction(stock_server, store, monkeypatch):

@@ -6,7 +6,8 @@ flushers.
 
 ``reader`` answers statuses, from SQL if the cache cannot. ``writer`` applies changes, and ``lists``
 lists likers. On an event loop, ``batching`` merges concurrent calls. ``transactions`` keeps a call
-from waiting for its caller's own transaction.
+from waiting for its caller's own transaction. ``durability`` decides when a like must be committed,
+if the program has not chosen.
 
 ``maintenance`` invalidates, deletes and audits, and updates Redis after the application's own
 deletions.

@@ -70,6 +70,18 @@ class DefaultDurability:
         # The transaction of a test has no end to wait for.
         return found if found or caller.may_hold_locks([self._shards.store.item_id(item)]) else None
 
+    def may_be_unrelated(self, blockers: Sequence[Transaction]) -> bool:
+        """Return whether a brief attempt to commit is worthwhile, because all blockers are passed.
+
+        They may then belong to other requests. On SQLite, they would block it all the same. Nothing
+        limits how long a hook or a custom store could wait for them.
+        """
+        runs_code = getattr(self._shards.adapter.tables, "on_flush", True) is not None
+        if runs_code or self._waits.caller is not None:
+            return False
+        own, _ = transactions.around(self._waits.io, passed=False)
+        return not any(each in own or _on_sqlite(each) for each in blockers)
+
     def blockers_of_hook(self) -> Sequence[Transaction]:
         """Return the caller's transactions in other databases, if the hook could wait for them."""
         caller = self._waits.caller
@@ -120,8 +132,10 @@ class DefaultDurability:
 
 def _may_block(transaction: Any) -> bool:
     """Return whether a transaction may hold a lock. On SQLite, one that has only read does too."""
-    if transaction.holds_work:
-        return True
+    return transaction.holds_work or _on_sqlite(transaction)
+
+
+def _on_sqlite(transaction: Any) -> bool:
     connections = (each.user() for each in getattr(transaction, "connections", [transaction]))
     autocommits = transactions.sqlalchemy_adapter().autocommits
     return any(c and c.dialect.name == "sqlite" and not autocommits(c) for c in connections)
