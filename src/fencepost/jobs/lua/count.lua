@@ -20,10 +20,12 @@ if first then late_ms = math.max(late_ms, PARKED + now_ms - first) end
 -- A job has counts from its first failure until it ends, or for as long as it is dead.
 local retrying = math.max(redis.call('HLEN', counts) - redis.call('ZCARD', dead), 0)
 local overrunning = 0
-local fields = redis.call('HGETALL', head)
-for i = 1, #fields, 2 do
-  local id = fields[i]:match('^overrun (.*)')
-  if id and (redis.call('HGET', claims, id) or ''):match('^%d+') == fields[i + 1] then overrunning = overrunning + 1 end
+-- The head can hold many tracebacks, so read only the values that are needed.
+for _, field in ipairs(redis.call('HKEYS', head)) do
+  local id = field:match('^overrun (.*)')
+  if id and (redis.call('HGET', claims, id) or ''):match('^%d+') == redis.call('HGET', head, field) then
+    overrunning = overrunning + 1
+  end
 end
 return {redis.call('ZCARD', ready) + limited, redis.call('ZCARD', due) - limited, overdue,
   redis.call('ZCARD', claimed), redis.call('ZCARD', dead), redis.call('HEXISTS', head, 'paused'), digits(late_ms),

@@ -10,6 +10,7 @@ local cursor, max_dead, dead_ttl_ms = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[
 local q = all_keys(KEYS)
 local DELETE_BATCH, SCAN_BATCH, SCORE_BATCH = 500, 50, 500
 local SCHEDULE_TTL_MS = 31 * 86400000 -- This is WATERMARK_TTL in cron/schedule.py.
+local TRACEBACK_TTL_MS = 86400000
 local _, now_ms = clock()
 allow_writes_when_full(q.counts)
 
@@ -29,12 +30,16 @@ end
 
 -- Forget the latest error once no job is failing, the overruns of attempts that have ended, and removed schedules.
 if redis.call('EXISTS', q.counts) == 0 then redis.call('HDEL', q.head, 'error') end
+local any_retrying = redis.call('HLEN', q.counts) > redis.call('ZCARD', q.dead)
+-- Only retrying jobs show a shared traceback. Others may need it after its own job has ended, so it stays for a day.
+local function is_needed(failure)
+  local at_ms, id = failure:match('^(%d+)\n([^\n]*)')
+  return any_retrying and (at_ms + TRACEBACK_TTL_MS > now_ms
+    or redis.call('HEXISTS', q.counts, id) == 1 and not redis.call('ZSCORE', q.dead, id))
+end
 local fields = redis.call('HGETALL', q.head)
 for i = 1, #fields, 2 do
-  -- Only retrying jobs show a shared traceback.
-  if fields[i]:find('^error ') and redis.call('HLEN', q.counts) <= redis.call('ZCARD', q.dead) then
-    redis.call('HDEL', q.head, fields[i])
-  end
+  if fields[i]:find('^error ') and not is_needed(fields[i + 1]) then redis.call('HDEL', q.head, fields[i]) end
   local id = fields[i]:match('^overrun (.*)') or fields[i]:match('^hung (.*)')
   if id and redis.call('HEXISTS', q.claims, id) == 0 then redis.call('HDEL', q.head, fields[i]) end
   local name = fields[i]:match('^schedule (.*)')
