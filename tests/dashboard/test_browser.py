@@ -532,6 +532,15 @@ def test_latest_error_is_that_of_a_retrying_job(client, page, task):
     assert "1970" not in card.inner_text()
 
 
+def test_open_page_drops_the_error_once_no_job_is_retrying(client, page):
+    queue = fail_jobs(client, ("invoice", "OSError", ["a"]))
+    page.goto("/queue?name=mail")
+    card = page.get_by_role("region", name="Latest error")
+    expect(card).to_be_visible()
+    queue.handle("a").cancel()
+    expect(card).to_have_count(0)
+
+
 @pytest.mark.parametrize("early", [0, 100])
 def test_late_job_shows_the_traceback_of_its_own_task_and_error(client, page, early):
     fail_jobs(
@@ -582,6 +591,7 @@ def test_queue_opens_on_its_retrying_jobs_and_a_job_leads_back_to_its_search(cli
         ("a:b", "cache:a%3Ab:user:42 ", "fresh"),
         ("", "cache:a%3Ab:user:42", "fresh"),
         ("cache:a%3Ab:user:42", "", "fresh"),
+        ("products", "cache:a%3Ab:user:42", "fresh"),
         ("a:b", "cache:a%3Ab:user~0123456789abcdef", "its end is a hash"),
         ("", "likes:posts:42", "a like cache"),
     ],
@@ -592,4 +602,25 @@ def test_key_copied_from_hot_keys_is_explained(client, page, name, key, result):
     page.get_by_label("Cache name").fill(name)
     page.get_by_label("Key").fill(key)
     press(page, "Explain")
-    expect(page.locator("main")).to_contain_text(result)
+    # Every page has a hidden banner with the word "refresh", so look for "fresh" in the badge.
+    expect(page.locator(".explanation .badge" if result == "fresh" else "main")).to_contain_text(
+        result
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [("cache:users:v2", "7"), ("likes:count:v2", "7"), ("n", "likes:a:7"), ("n", "cache:users:7")],
+)
+def test_name_or_key_that_resembles_a_hot_key_stays_as_typed(client, page, name, key):
+    client.cache("users", ttl=600).set("7", 1)
+    client.cache(name, ttl=600).set(key, 1)
+    page.goto("/cache")
+    page.get_by_label("Cache name").fill(name)
+    page.get_by_label("Key").fill(key)
+    for button in ("Explain", "Invalidate"):
+        press(page, button)
+        assert page.get_by_label("Cache name").input_value() == name
+        heading = page.get_by_role("region", name="Explanation").locator(".heading")
+        assert heading.locator("code").inner_text() == key
+        assert (heading.locator(".badge").inner_text() == "fresh") == (button == "Explain")

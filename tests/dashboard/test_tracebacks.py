@@ -94,3 +94,47 @@ def test_shared_tracebacks_go_once_no_job_is_retrying(client, queue):
             jobs.handle(id).cancel()
         run_sync(maintain(client.port, queue_context(client, "x"), 0, None, None))
         assert shared() == left
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_old_shared_traceback_stays_only_while_its_job_is_retrying(client, queue, has_ended):
+    context = queue_context(client, "x")
+    fail(queue, {"late": "OSError: down"})
+    head = context.keys.head
+    [field] = [name for name in client.command("HKEYS", head) if name.startswith(b"error ")]
+    at_ms, rest = client.command("HGET", head, field).split(b"\n", 1)
+    client.command("HSET", head, field, b"%d\n%s" % (int(at_ms) - 86_400_001, rest))
+    if has_ended:
+        client.jobs("x").handle("late").cancel()
+    run_sync(maintain(client.port, context, 0, None, None))
+    assert client.command("HEXISTS", head, field) == (not has_ended)
+
+
+def settle(queue, verdict, delay_ms, reason, ids):
+    worker = WorkerIdentity(ids[0])
+    queue.add(*map(make_job, ids))
+    while claims := queue.take(worker, 100):
+        queue.turn(worker, 0, *(ack_with(claim, verdict, delay_ms, reason) for claim in claims))
+
+
+async def test_dead_and_delayed_jobs_do_not_hide_a_retrying_one(client, visit):
+    queue, jobs = QueueDriver(client), client.jobs("x")
+
+    @jobs.job()
+    def later() -> None: ...
+
+    for _ in range(100):
+        later.after(seconds=600).send()
+    fail(queue, {"retrying": "OSError: smtp down"})
+    settle(queue, "X", 0, "ValueError: declined\x1eline", [f"dead{n}" for n in range(2000)])
+    page = (await visit().get("/queue?name=x&state=running")).text
+    assert ("smtp down" in page, "declined" in page) == (True, False)
+
+
+@pytest.mark.parametrize("reason", ["Retry: later", "OSError: down\x1eline"])
+def test_stats_shows_the_latest_death_beside_a_retrying_job(client, server_url, namespace, reason):
+    queue = QueueDriver(client)
+    settle(queue, "R", 3_600_000, reason, ["waiting"])
+    settle(queue, "X", 0, "ValueError: declined\x1ethe dead line", ["dead"])
+    command = ["jobs", "stats", "x", "--url", server_url, "--namespace", namespace]
+    assert "the dead line" in CliRunner().invoke(main, command).output

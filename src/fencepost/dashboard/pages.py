@@ -160,15 +160,22 @@ async def cache(request: Request) -> Response:
     monitor: Monitor = request.app.state.monitor
     name, key = request.query_params.get("name", ""), request.query_params.get("key", "")
     # A name from "Hot keys" includes the name of its cache, and can be pasted into either field.
-    if _HOT_KEY.match(name.strip()):
+    if not key and _HOT_KEY.match(name.strip()):
         name, key = "", name
-    if not name.strip() and (hot := _HOT_KEY.match(key.strip())):
+    hot = _HOT_KEY.match(key.strip())
+    if hot and not name.strip():
         name = unquote(hot[2])
     name = await monitor.run(meant_name, monitor.client, name)
     report = None
     if name and key:
         key = await monitor.run(meant_key, monitor.client, name, key)
         report = await monitor.run(explain, monitor.client, name, key)
+        # The name may be left from the previous lookup. An action's result stays with its own key.
+        if hot and hot[1] == "cache" and report.is_missing and "done" not in request.query_params:
+            owner, own_key = unquote(hot[2]), hot.string[hot.end(2) + 1 :]
+            found = await monitor.run(explain, monitor.client, owner, own_key)
+            if owner != name and not found.is_missing:
+                name, key, report = owner, own_key, found
     missing = [key] if report and report.is_missing else []
     similar = await monitor.run(find_similar, monitor.client, name, missing)
     remark = next((text for form, text in _NO_CACHE_KEYS if missing and re.search(form, key)), "")

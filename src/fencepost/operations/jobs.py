@@ -148,6 +148,7 @@ async def _read_record(io: Port, queue: QueueContext, id: str) -> bytes | None:
 # job that is left to other workers.
 
 _SAMPLE: Final = 50
+_DEEP_SAMPLE: Final = 1000
 _MAX_CAUSES: Final = 3
 _RECENT_MS: Final = 86_400_000  # A nightly job that has died is still reported by day.
 
@@ -176,22 +177,17 @@ async def read_causes(client: ClientContext, row: QueueReport) -> list[Cause]:
 
     Jobs that the worker cannot run come first. The latest error is included while it is current.
     """
-    if not (row.retrying or row.dead):
-        return []
     io, queue = client.port, queue_context(client, row.queue)
-    if not (ids := await _sample(io, queue, row)):
+    if not (sample := await _sample(io, queue, row)):
         return []
     now_ms = await server_time_ms(io)
-    stored = await io.run(commands.read("HMGET", queue.keys.counts, *ids))
-    deaths = await io.run(commands.read("ZMSCORE", queue.keys.dead, *ids))
     failed: dict[str, Counts] = {}
     ages = {}
     latest = ""
     if row.last_error:
         latest = stored_id(row.last_error.id)
         ages[latest] = now_ms / 1000 - row.last_error.at
-    for id, text, died_ms in zip(ids, stored, deaths, strict=True):
-        counts = parse_counts(text or b"")
+    for id, counts, died_ms in sample:
         if died_ms is None:
             if _is_error(counts):
                 failed[id] = counts
@@ -213,22 +209,17 @@ async def read_causes(client: ClientContext, row: QueueReport) -> list[Cause]:
     return causes
 
 
-async def read_current_error(client: ClientContext, row: QueueReport) -> Failure | None:
-    """Return the error of a retrying job, or that of a dead job if none is retrying.
+async def read_current_error(
+    client: ClientContext, row: QueueReport, *, or_dead: bool = False
+) -> Failure | None:
+    """Return the error of a retrying job, or with ``or_dead`` that of a retrying or dead job.
 
     That is the queue's latest failure while its job still has it. Otherwise it is the most common
     error in a sample, whose time is unknown and therefore 0.
     """
     io, queue = client.port, queue_context(client, row.queue)
-    if not (row.retrying or row.dead) or not (ids := await _sample(io, queue, row)):
-        return None
-    stored = await io.run(commands.read("HMGET", queue.keys.counts, *ids))
-    deaths = await io.run(commands.read("ZMSCORE", queue.keys.dead, *ids))
-    failed = {
-        id: parse_counts(text)
-        for id, text, died_ms in zip(ids, stored, deaths, strict=True)
-        if text and (died_ms is None or not row.retrying)
-    }
+    sample = await _sample(io, queue, row)
+    failed = {id: counts for id, counts, died_ms in sample if or_dead or died_ms is None}
     latest = row.last_error
     if latest and failed.get(stored_id(latest.id), Counts()).reason == latest.reason:
         return latest
@@ -255,17 +246,29 @@ def unrunnable(causes: list[Cause], shown: Failure | None) -> list[Cause]:
     return [cause for cause in causes if cause.cannot_run and not (shown and shown.id == cause.id)]
 
 
-async def _sample(io: Port, queue: QueueContext, row: QueueReport) -> list[str]:
-    """Many dead jobs can hide a retry in the counts, and many delayed jobs in its set. Read both."""
+async def _sample(
+    io: Port, queue: QueueContext, row: QueueReport
+) -> list[tuple[str, Counts, float | None]]:
+    """Return some retrying and dead jobs, each with its counts and the time of its death, if any.
+
+    Many dead jobs can hide a retry in the counts, and many delayed jobs in its set. This therefore
+    reads both, and reads further in the sets if there are dead jobs.
+    """
+    if not (row.retrying or row.dead):
+        return []
     keys = queue.keys
-    reads = [
-        commands.read("ZRANGE", key, 0, _SAMPLE) for key in (keys.due, keys.ready, keys.claimed)
-    ]
+    depth = _DEEP_SAMPLE if row.retrying and row.dead else _SAMPLE
+    reads = [commands.read("ZRANGE", key, 0, depth) for key in (keys.due, keys.ready, keys.claimed)]
     pages = await io.all([commands.read("ZREVRANGE", keys.dead, 0, _SAMPLE), *reads])
     _, fields = await io.run(commands.read("HSCAN", keys.counts, 0, "COUNT", _SAMPLE))
     pages.append(fields[::2])
     latest = [stored_id(row.last_error.id)] if row.last_error else []
-    return [*dict.fromkeys(latest + [id.decode() for page in pages for id in page])]
+    if not (ids := [*dict.fromkeys(latest + [id.decode() for page in pages for id in page])]):
+        return []
+    stored = await io.run(commands.read("HMGET", keys.counts, *ids))
+    deaths = await io.run(commands.read("ZMSCORE", keys.dead, *ids))
+    jobs = zip(ids, stored, deaths, strict=True)
+    return [(id, parse_counts(text), died_ms) for id, text, died_ms in jobs if text]
 
 
 def _cannot_run(counts: Counts) -> bool:

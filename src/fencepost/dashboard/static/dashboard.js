@@ -37,6 +37,7 @@ document.addEventListener("htmx:beforeSwap", (event) => {
 document.addEventListener("htmx:afterSwap", () => {
   controls().find((control) => destination(control) === focused)?.focus({ preventScroll: true });
   tables().forEach((table, index) => (table.scrollLeft = scrollPositions[index] ?? 0));
+  if (live.querySelector("[data-retrying='0']")) document.getElementById("latest-error")?.remove();
 });
 
 document.addEventListener("submit", (event) => {
