@@ -82,12 +82,12 @@ async def test_seat_holders_are_told_of_a_new_time_or_place(each_database):
         await api.patch(url, json={"place": "<i>Roof"})
         assert await notices() == {1}
         page = (await api.get("/")).text
-        assert "&lt;i&gt;Roof</bdi>. It was planned for" in page
+        assert "&lt;i&gt;Roof</bdi>. Its place has been edited." in page
         await api.patch(url, json={"starts_at": "2199-01-01T12:00:00Z"})
         await api.post(dismiss, data=Forms(page).forms[dismiss])  # That page lacks the new time.
         assert await notices() == {1}
         both = (await api.get("/seats")).text
-        assert ("in another place" in both, "Hall" in both) == (True, False)
+        assert ("Its place has been edited" in both, "Hall" in both) == (True, False)
         await submit(api, dismiss)
         assert await notices() == {0}
 

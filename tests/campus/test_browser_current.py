@@ -168,6 +168,32 @@ def test_open_page_shows_a_move_and_a_deletion(ada, path, has):
     assert overflow(page) == 0
 
 
+def test_notice_is_true_after_a_place_is_put_back(ada):
+    url = f"/api/activities/{make_upcoming(ada.service)}"
+    ada.api.patch(url, json={"place": "Roof"})
+    ada.api.put(f"{url}/seats/{ada.name}").raise_for_status()
+    ada.api.patch(url, json={"starts_at": "2199-05-20T12:00Z", "place": "Cellar"})
+    ada.api.patch(url, json={"place": "Roof"})
+    text = open_page(ada, "/seats").locator(".changed p").inner_text()
+    assert re.search(r"Roof\. It was planned for [^.]+\d\. Its place has been edited\.$", text)
+
+
+def test_warning_does_not_cover_the_notice_of_a_move(ada):
+    url = f"/api/activities/{make_upcoming(ada.service)}"
+    ada.api.put(f"{url}/seats/{ada.name}").raise_for_status()
+    page = ada.page
+    write_activity(page, "Long ago")
+    page.get_by_label("When").fill("2001-06-01T18:00")
+    press(page, "Add activity")
+    ada.api.patch(url, json={"place": "Cellar"})
+    ada.skip_to_next_poll()
+    expect(page.locator(".changed")).to_contain_text("Cellar")
+    page.locator("#new").scroll_into_view_if_needed()
+    warning, move = (page.locator(each).bounding_box() for each in ("#notice p", ".changed"))
+    assert 0 <= warning["y"] <= move["y"] - warning["height"]
+    expect(page.locator(".changed")).to_be_in_viewport(ratio=0.9)
+
+
 def test_long_word_in_a_delivered_reminder_fits_a_phone(ada):
     page = open_page(ada, "/seats")
     add = "node => node.innerHTML = `<p class='notice'><strong>${'W'.repeat(200)}</strong></p>`"
@@ -191,6 +217,19 @@ def test_back_after_load_more_returns_to_the_same_card(ada):
     assert link.bounding_box()["y"] == pytest.approx(top, abs=2)
 
 
+def test_back_from_the_form_returns_to_a_list_that_has_grown(ada):
+    for number in range(11):
+        make(ada.service, f"Grown {number}")
+    page = open_page(ada, "/")
+    page.get_by_role("link", name="Load more").click()
+    expect(page.locator(".card").nth(10)).to_be_attached()
+    page.evaluate("scrollTo(0, 0)")
+    page.get_by_role("link", name="Add an activity").click()
+    expect(page.locator("#new")).to_be_in_viewport()
+    page.go_back()
+    expect(page.locator("h1")).to_be_in_viewport()
+
+
 def test_notice_in_a_shared_address_is_not_shown(ada):
     item = make(ada.service, "Shared")
     for path in (
@@ -201,6 +240,8 @@ def test_notice_in_a_shared_address_is_not_shown(ada):
         f"/activities/{item}/seat?notice=given-back",
         "/likes?notice=deleted",
         "/?next=/%3Fnotice%3Dcreated",
+        f"/?next=/activities/{item}%23heart-{item}",
+        f"/?next=/activities/{item}/seat%3Fnotice%3Dno-confirm",
     ):
         assert open_page(ada, path).locator(".notice:visible").count() == 0, path
 
@@ -326,12 +367,27 @@ def test_notices_quote_no_removed_place_and_no_title_of_a_blocked_author(site):
     page = site.enter("dean", f"{path}/edit")
     page.get_by_label("Where").fill("Library")
     press(page, "Save")
-    expect(site.enter("bob").locator(".changed")).to_contain_text("in another place")
+    expect(site.enter("bob").locator(".changed")).to_contain_text("Its place has been edited")
     assert "slur" not in page.content()
     press(site.enter("dean", "/users/tom"), "Block")
     press(site.enter("tom", f"{path}/delete"), "Delete")
     expect(site.enter("bob").locator(".cancelled")).to_be_visible()
     assert "insult" not in page.content()
+
+
+@pytest.mark.parametrize("field", ["title", "description"])
+@pytest.mark.parametrize("path", ["/", "/activities/{}"])
+def test_removed_text_leaves_an_open_page(ada, path, field):
+    item = make(ada.service, "Tea")
+    ada.api.patch(f"/api/activities/{item}", json={field: "Badword"}).raise_for_status()
+    page = open_page(ada, path.format(item))
+    expect(page.locator("main")).to_contain_text("Badword")
+    ada.api.patch(f"/api/activities/{item}", json={field: "Clean"})
+    ada.skip_to_next_poll()
+    expect(page.locator("main")).not_to_contain_text("Badword")
+    expect(page.locator(f"#activity-{item} .book")).to_have_text(
+        f"Book a seat for {'Clean' if field == 'title' else 'Tea'}"
+    )
 
 
 def test_only_a_known_id_can_be_blocked_and_each_block_is_listed(site):

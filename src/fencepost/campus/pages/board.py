@@ -42,7 +42,6 @@ from fencepost.campus.web.request import (
     redirect,
     require_access,
     require_existing_times,
-    resume,
 )
 from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import LikeStatus
@@ -125,7 +124,8 @@ async def home(request: Request) -> Response:
     next_page = request.query_params.get("next")  # A guest asks for the sign-in form with it.
     visit = load_visit(request, public=position.path == "/" and next_page is None)
     if next_page and visit.name and visit.may_read:
-        return resume(request, local_page(next_page) or "/")  # Another tab has signed in.
+        # Another tab has signed in, or somebody has shared this address.
+        return redirect(request, local_page(next_page) or "/", with_notice=False)
     return await _show(visit, position)
 
 
@@ -181,7 +181,11 @@ async def pulse(request: Request) -> Response:
         statuses, cached = {}, False
     load = activities.get_many if cached else activities.get_uncached
     current = await optional("reading the shown activities", load(shown)) if shown else None
-    edited = [each for each in (current or {}).values() if fragments.shown(each) != shown[each.id]]
+    edited = [
+        each
+        for each in (current or {}).values()
+        if not fragments.shown(each).startswith(shown[each.id])
+    ]
     changed = [
         item for item, state in seen.items() if state != fragments.seen(item, statuses.get(item))
     ]

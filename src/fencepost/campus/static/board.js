@@ -37,6 +37,14 @@ on("htmx:oobBeforeSwap", ({ detail }) => {
   });
 });
 
+// The links of a card repeat its title after one word, for screen readers.
+on("htmx:oobBeforeSwap", ({ detail: { target, fragment } }) => {
+  if (!target.matches(".about")) return;
+  for (const label of target.parentElement.querySelectorAll(".tools .hidden")) {
+    label.textContent = label.textContent.match(/^ ?\S+ /)[0] + fragment.querySelector("h2").textContent;
+  }
+});
+
 // Each button sends its clicks in order. This listener runs before that of htmx.
 function onClick(event) {
   const form = event.target;
@@ -145,6 +153,10 @@ on("scroll", () => {
 });
 document.addEventListener("click", keepPlace, true);
 on("DOMContentLoaded", restorePlace);
+addEventListener("popstate", ({ state }) => {
+  wanted = state?.loads ? state : null;
+  restorePlace();
+});
 on("htmx:beforeSwap", ({ detail }) => {
   if (!detail.target.matches(".more")) return;
   loads++;

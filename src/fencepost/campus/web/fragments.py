@@ -55,9 +55,14 @@ def seen(activity_id: int, status: LikeStatus | None) -> str:
 
 
 def shown(activity: Any) -> str:
-    """Encode an activity's title, place and times, which the page sends back when it polls."""
+    """Encode an activity's fields, which the page sends back when it polls.
+
+    The description comes last, because "My seats" does not load it.
+    """
     times = [time and int(time.timestamp()) for time in (activity.starts_at, activity.ends_at)]
-    return f"{activity.id}.{fingerprint((activity.title, activity.place, times))}"
+    facts = fingerprint((activity.title, activity.place, activity.capacity, times))
+    description = fingerprint(activity.description) if hasattr(activity, "description") else ""
+    return f"{activity.id}.{facts}{description}"
 
 
 def fingerprint(value: object) -> str:
