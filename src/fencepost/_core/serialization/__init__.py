@@ -5,5 +5,6 @@ types that msgpack would change, and ``exact`` does so for data that every relea
 ``classes``, ``instances``, ``orm_rows`` and ``columns``. ``detached_rows`` follows edits of a rebuilt row.
 ``hints`` resolves annotations, and ``call_keys`` builds a key from a call's arguments.
 ``partial_rows`` finds what an ORM row lacks. ``dates`` has the classes that a frozen clock replaces.
-``declared_rows`` keeps a row's undeclared columns out of a cache.
+``declared_rows`` keeps a row's undeclared columns out of a cache. ``by_name`` describes the objects that
+are rebuilt from a name, such as time zones.
 """
