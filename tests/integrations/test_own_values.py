@@ -10,7 +10,11 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from fencepost import AsyncClient
+from fencepost._core.port import run_sync
+from fencepost.cache.arguments import DEFAULT_READ
 from fencepost.cache.engine import waiting
+from fencepost.cache.protocol import lookup, write
+from fencepost.cache.protocol.refresh import refresh
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 
 WRITE = text("INSERT INTO note VALUES (1)")
@@ -96,10 +100,10 @@ def test_many_values_take_no_more_round_trips_than_one(session, client, cache, m
 
 
 def test_control_without_the_new_tag_version(session, cache, monkeypatch):
-    async def skip(_):
+    async def skip(*_):
         pass
 
-    monkeypatch.setattr(waiting.Invalidation, "retag", skip)
+    monkeypatch.setattr(write, "retag", skip)
     session.execute(WRITE)
     cache.invalidate_tags("user:1")
     cache.set("new", 1, tags=TAGS)
@@ -143,3 +147,32 @@ def test_background_task_belongs_to_its_request(
     with TestClient(app) as browser:
         assert browser.post(f"/{route}").status_code == 200
     assert ("new" in found(cache)) == (route != "control")
+
+
+@pytest.mark.parametrize("claims", ["before", "after", "control"])
+def test_reader_during_the_repeat_does_not_replace_the_value(
+    session, client, cache, monkeypatch, claims
+):
+    retag, seen = write.retag, []
+
+    async def with_reader(io, ctx, *arguments):
+        missed = await lookup.lookup(io, ctx, "new", DEFAULT_READ)
+        seen.append(missed)
+        if claims != "after":
+            await refresh(io, ctx, "new", lambda: None, DEFAULT_READ, missed)
+        await retag(io, ctx, *arguments)
+
+    monkeypatch.setattr(write, "retag", with_reader)
+    if claims == "control":
+        monkeypatch.setattr(waiting.Invalidation, "_retagged", lambda _: ())
+    session.execute(WRITE)
+    cache.invalidate_tags("user:1")
+    cache.set("new", 1, tags=TAGS)
+    session.commit()
+    assert seen[0].state is lookup.GONE
+    if claims == "after":
+        run_sync(refresh(client.port, cache._context, "new", lambda: None, DEFAULT_READ, seen[0]))
+    assert cache.peek("new").value == (None if claims == "control" else 1)
+    cache.invalidate("new")
+    cache.get("new", lambda: 2)
+    assert cache.peek("new").value == 2, "the block has ended"

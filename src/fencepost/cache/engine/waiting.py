@@ -5,7 +5,8 @@ must not read those entries. A revision waits for the commit, because the server
 
 The transaction may ``set()`` a key after its invalidation, such as a new one-time code. No load can
 have replaced that value while it has its token, so the repeat spares it. The repeat of a tag ends the
-version that the value has, and then gives it the next one.
+version that the value has, and then gives it the next one. A block keeps loads from replacing the
+value in between.
 """
 
 # ruff: noqa: SLF001 - The members are private because users' caches inherit them.
@@ -288,12 +289,17 @@ class Invalidation:
             cache._after_removal(entries)
 
     async def unblock(self) -> None:
-        """End its block, if it has one."""
+        """End the block of its keys and tags, other than the values that wait for ``retag()``."""
+        keys, tags = self._held()
+        later = self._retagged()
+        await self._unblock([key for key in keys if key not in later], tags)
+
+    async def _unblock(self, keys: list[str], tags: list[str]) -> None:
         cache = self.cache
-        if self.block_name:
+        if self.block_name and (keys or tags):
             with contextlib.suppress(FencepostError), deferrable():  # The block expires.
                 await write.unblock(
-                    self.io, cache._context, *self._held(), self.block_name, cache._per_script
+                    self.io, cache._context, keys, tags, self.block_name, cache._per_script
                 )
 
     async def retag(self) -> None:
@@ -302,10 +308,16 @@ class Invalidation:
         if self.receipt and tags:
             with contextlib.suppress(FencepostError), deferrable():  # The values are then misses.
                 await write.retag(self.io, self.cache._context, self.spared, tags, self.receipt)
+        await self._unblock([*self._retagged()], [])
+
+    def _retagged(self) -> Collection[str]:
+        """Return the spared keys that are misses from ``send()`` until ``retag()``."""
+        return self.spared if self.spared and tags_in(self.entries) else ()
 
     def _held(self) -> tuple[list[str], list[str]]:
         """Return the keys and tags to block."""
-        return [key for key in keys_in(self.entries) if key not in self.soft], tags_in(self.entries)
+        keys = [key for key in keys_in(self.entries) if key not in self.soft]
+        return [*dict.fromkeys([*keys, *self._retagged()])], tags_in(self.entries)
 
 
 _Stage: TypeAlias = Callable[[Invalidation], Coroutine[Any, Any, None]]

@@ -16,7 +16,8 @@ local marked = token
 local removed = seen == '' and 0 or 1
 if redis.call('EXISTS', entry, lease, intents, journal) > 0 then -- Skipped on a plain miss.
   local owner = redis.call('GET', lease)
-  local unchanged = redis.call('GETRANGE', entry, 2, 23) == seen -- These bytes are its token.
+  -- These bytes are its token, and the rest of its header if the caller has sent that too.
+  local unchanged = redis.call('GETRANGE', entry, 2, math.max(23, #seen + 1)) == seen
   if unchanged then removed = 0 end
   if owner and owner:sub(1, #token) == token then return {'WON', removed} end
   -- Another caller may have published since the miss.
