@@ -8,6 +8,7 @@ from django.conf import settings
 from django.core import mail
 from django.core.cache import cache
 from django.core.management import call_command
+from django.db import transaction
 
 from compat.calls import answer_calls
 
@@ -43,6 +44,13 @@ class Site:
 
     def cache(self, method, *arguments):
         return getattr(cache, method)(*arguments)
+
+    def begin(self):
+        self.block = transaction.atomic()
+        self.block.__enter__()
+
+    def commit(self):
+        self.block.__exit__(None, None, None)
 
     def like(self, user):
         return self.likes.like(1, user).count

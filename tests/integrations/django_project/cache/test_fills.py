@@ -88,6 +88,30 @@ def test_control_that_forgets_misses(monkeypatch):
     assert KEY in cache
 
 
+@pytest.mark.usefixtures("database")
+def test_fill_does_not_hide_a_loaded_value_from_a_pattern():
+    with transaction.atomic():
+        cache.delete_pattern(f"{KEY}*")
+        elsewhere(lambda: (cache.get(KEY), cache.get_or_set(KEY, lambda: 49), cache.set(KEY, 49)))
+        assert cache.get(KEY) == 49
+    assert KEY not in cache
+
+
+@pytest.mark.parametrize("count", [2, 3000])
+def test_task_has_its_parents_misses_without_a_large_copy(count):
+    async def child():
+        fills.note_misses(["own", "kept"])
+        assert len(fills._current()[1][0]) < 100
+        return fills.take_misses(["0", "own", "other"])
+
+    async def parent():
+        fills.note_misses([*map(str, range(count))])
+        assert await asyncio.create_task(child()) == {"0", "own"}
+        assert fills.take_misses(["1", "kept"]) == {"1"}
+
+    asyncio.run(parent())
+
+
 def fill_during_a_transaction(loaded, expiry, commits):
     """A visitor reads the old row, and sets it. A ``set`` after the transaction is out of scope."""
     source, is_late = Cell(1), Cell(False)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextvars import ContextVar
 from typing import Final
 
@@ -19,9 +19,10 @@ from fencepost._core.aio import running_loop
 from fencepost._core.django.undocumented import thread_sensitive_context
 
 _MAX_MISSES: Final = 10_000
+_MAX_COPIED: Final = 64
 _OF_REQUEST: Final = 0
-_misses: Final[ContextVar[tuple[int | None, set[str]]]] = ContextVar("fencepost_misses")
-"""The id of the task or thread that may add to the keys, and those keys."""
+_misses: Final[ContextVar[tuple[int | None, list[set[str]]]]] = ContextVar("fencepost_misses")
+"""The id of the task or thread that may add to the first set of keys. The other sets are its parents'."""
 
 
 def note_misses(names: Collection[str]) -> None:
@@ -30,33 +31,39 @@ def note_misses(names: Collection[str]) -> None:
         owner, missed = _current()
         caller = id((running_loop() and asyncio.current_task()) or threading.current_thread())
         if owner not in (_OF_REQUEST, caller):
-            _misses.set((caller, missed := {*missed}))
-        if len(missed) > _MAX_MISSES:  # A worker may miss keys for ever, and set none.
-            missed.clear()
-        missed.update(names)
+            # A parent may have thousands of misses, and a task for each.
+            is_small = len(missed[0]) <= _MAX_COPIED
+            missed = [{*missed[0]}, *missed[1:]] if is_small else [set(), *missed]
+            _misses.set((caller, missed))
+        if len(missed[0]) > _MAX_MISSES:  # A worker may miss keys for ever, and set none.
+            missed[0].clear()
+        del missed[_MAX_MISSES // _MAX_COPIED :]
+        missed[0].update(names)
 
 
-def take_misses(names: Iterable[str]) -> set[str]:
+def take_misses(names: Collection[str]) -> set[str]:
     """Return the keys that the caller has missed. One miss accounts for one write."""
-    _, missed = _current()
-    taken = missed.intersection(names)
-    missed -= taken
+    taken: set[str] = set()
+    for missed in _current()[1]:
+        found = missed.intersection(names) - taken
+        missed.difference_update(found)
+        taken |= found
     return taken
 
 
-def _current() -> tuple[int | None, set[str]]:
+def _current() -> tuple[int | None, list[set[str]]]:
     # Under ASGI, request_started has a context of its own.
     if (request := thread_sensitive_context(asgiref.sync)) is not None:
-        return _OF_REQUEST, vars(request).setdefault("fencepost_misses", set())
-    return _misses.get((None, set()))
+        return _OF_REQUEST, vars(request).setdefault("fencepost_misses", [set()])
+    return _misses.get((None, [set()]))
 
 
 def _on_request(**_: object) -> None:
-    _misses.set((_OF_REQUEST, set()))
+    _misses.set((_OF_REQUEST, [set()]))
 
 
 def _on_response(**_: object) -> None:
-    _misses.set((None, set()))
+    _misses.set((None, [set()]))
 
 
 request_started.connect(_on_request)
