@@ -92,7 +92,19 @@ async def test_async_batch_waits_for_its_large_reply_and_a_lock_does_not(
     assert isinstance(lock.exception(), OutcomeUnknown)
     assert connection.is_receiving(value)
     feed_slowly(now, connection, [*LARGE[2:-1], LARGE[-1] + b":1\r\n:2\r\n"])
-    assert (await value, await tag, connection.lost) == (PART * 5, 1, "")
+    assert (await value, await tag) == (PART * 5, 1)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("holds_up", [False, True])
+async def test_later_requests_take_another_connection(now, connection, holds_up):
+    value = connection.send(resp.PING)
+    other = connection.send(resp.PING) if holds_up else None
+    feed_slowly(now, connection, LARGE[:2])
+    assert connection._on_lost.called == holds_up != connection.open
+    feed_slowly(now, connection, [*LARGE[2:-1], LARGE[-1] + b":1\r\n" * holds_up])
+    assert await value == PART * 5
+    assert bool(connection.lost) == holds_up == bool(other and other.exception())
 
 
 @pytest.mark.anyio

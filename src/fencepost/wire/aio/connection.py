@@ -6,7 +6,7 @@ unwritten ones with ``Unavailable``. Reconnecting is the job of ``AsyncPool``.
 
 A call costs one future and no task, timer or lock. Deadlines are recorded per write, and a single
 timer checks the oldest. Each part of a large reply restarts the deadline of its own request and batch.
-Other requests behind it fail in time, and the connection stays open.
+Other requests behind it fail in time. The connection is then retired, so that later ones take another.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ _RECENTLY_USED: Final = 0.005  # Seconds after a reply in which the socket is as
 _MAX_CLOCK_ROUND_TRIP: Final = 0.5  # A slower TIME reply would make the clock estimate worse.
 _INTERRUPTED: Final = "a request was interrupted"
 """An exception from a signal handler can leave the futures out of step with the replies."""
+_HELD_UP: Final = "a large reply to another request is still arriving"
 
 _inherited_transports: list[asyncio.Transport] = []
 """Transports of the parent process, kept alive so that they are never closed. A forked child
@@ -274,7 +275,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
                         pass
                     elif failed:  # Each caller adds a traceback, so each needs its own copy.
                         future.set_exception(reply if future is callers[0] else copy(reply))
-                    elif self.retired:  # A replica answered, so the reply may be stale.
+                    elif self.retired and self.retired != _HELD_UP:  # A replica may have answered.
                         future.set_exception(lost(self.retired))
                     else:
                         future.set_result(reply)
@@ -324,10 +325,13 @@ class AsyncConnection(asyncio.BufferedProtocol):
         now = monotonic()
         end = max(last for last, deadline, _ in self._writes if deadline <= now)
         start = max(self._restarted.stop - self._answered, 0)
-        for callers in islice(self.waiting, start, end - self._answered):
+        overdue = [*islice(self.waiting, start, end - self._answered)]
+        for callers in overdue:
             for future in callers:
                 if not future.done():
-                    future.set_exception(lost("a large reply to another request is still arriving"))
+                    future.set_exception(lost(_HELD_UP))
+        if overdue:
+            self.retire(_HELD_UP)
         return min([self.receiving_until, *(at for _, at, _ in self._writes if at > now)])
 
     def _check_deadline(self) -> None:

@@ -106,6 +106,12 @@ class AsyncPool:
         bridged = BridgedConnection(connection)
         return Loan(bridged, lambda _: None) if bridged.responds(deadline) else None
 
+    def is_receiving(self) -> bool:
+        """Return whether a large reply keeps arriving, even on a retired connection."""
+        return any(
+            not each.lost and each.receiving_until > monotonic() for each in self._connections()
+        )
+
     def disconnect_if_idle(self) -> bool:
         """Close the connection unless it is in use, and return whether the pool is now empty."""
         if self.queued or self._connecting or (self.connection and self.connection.waiting):

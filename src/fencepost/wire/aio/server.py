@@ -205,8 +205,7 @@ class AsyncServer(BaseServer, AsyncTransport):
 
     def record_end(self, call: Call[Any], error: FencepostError, timed_out: bool) -> None:
         if timed_out and isinstance(error, OutcomeUnknown):
-            connections = filter(None, (pool.connection for pool in self._pools))
-            if any(each.receiving_until > monotonic() for each in connections):
+            if any(pool.is_receiving() for pool in self._pools):
                 return  # The call has waited behind a large reply, so the server is up.
             self.disconnect_if_idle()  # The other connection would cost a timeout too.
         super().record_end(call, error, timed_out)
