@@ -245,6 +245,12 @@ class Health(Service, forks.PerProcess):
         owed.log.error(message, owed.subject, reason)
         self.loss = message % (owed.subject, reason)
 
+    def raise_loss(self, passing: object) -> None:
+        """Raise for a lost invalidation, unless an exception that reports a failure is passing."""
+        succeeds = passing is None or (isinstance(passing, SystemExit) and not passing.code)
+        if self.loss and succeeds:
+            raise Unavailable(self.loss)
+
     @contextlib.contextmanager
     def if_interrupted(
         self, owe: Callable[[FencepostError], None], *, after: float = 0.0, scans: bool = False

@@ -1,6 +1,7 @@
 """Leaving ``with client:`` raises for a lost invalidation. The other ways to close only log it."""
 
 import contextlib
+import sys
 
 import pytest
 
@@ -23,6 +24,14 @@ def test_block_raises_once_it_has_closed(down):
     assert client.closed
     with client:  # A block that only reads loses nothing.
         assert client.cache("prices").get("lamp", lambda: 49) == 49
+
+
+@pytest.mark.parametrize("code", [None, 0, 3])
+def test_exit_does_not_report_success(down, code):
+    raises = pytest.raises(SystemExit) if code else lost()
+    with raises, Client.from_url(**down) as client:
+        client.cache("prices").invalidate("lamp")
+        sys.exit(code)
 
 
 def test_other_exception_passes(down):
