@@ -37,6 +37,7 @@ TIMES = [
 FACTORIES = [
     lambda: 0,
     lambda: None,
+    lambda: dt.timedelta(days=1),
     lambda: {"sum": Decimal("0.0"), "seen": []},
     lambda: defaultdict(lambda: float("inf")),
     functools.partial(defaultdict, int),
@@ -103,7 +104,12 @@ def test_missing_keys_share_no_default():
 
 def test_factory_with_state_is_neither_called_nor_stored():
     numbers = itertools.count()
-    for factory in (lambda: next(numbers), numbers.__next__, lambda: time.time() + 1):
+    for factory in (
+        lambda: next(numbers),
+        numbers.__next__,
+        lambda: time.time() + 1,
+        lambda: dt.datetime.now(dt.UTC),
+    ):
         with pytest.raises(Unstorable, match="gives no constant"):
             stored(defaultdict(factory))
     assert next(numbers) == 0

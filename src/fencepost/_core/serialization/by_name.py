@@ -63,11 +63,12 @@ def _gives_constant(factory: Any) -> bool:
 
 def _is_literal(code: CodeType, function: FunctionType) -> bool:
     """Return whether code has no input, and names nothing but the standard types."""
-    names = collections.ChainMap(function.__globals__, vars(builtins))
+    names = collections.ChainMap(function.__globals__, vars(builtins), _FACTORIES)
+    known = (*_PURE, collections, decimal, dt)  # A type may be the attribute of its module.
     inner = [each for each in code.co_consts if type(each) is CodeType]
     return (
         not (code.co_freevars or code.co_varnames or inspect.isgeneratorfunction(function))
-        and all(any(names.get(name) is cls for cls in _PURE) for name in code.co_names)
+        and all(any(names.get(name) is each for each in known) for name in code.co_names)
         and all(_is_literal(each, function) for each in inner)
     )
 
