@@ -44,7 +44,7 @@ def test_cache_agrees_with_the_outcome(client, database_url, kind, end, price):
 
 def test_control_that_overlooks_the_text(client, postgres_url, monkeypatch):
     monkeypatch.setattr(adapter, "boundary_of", lambda _: None)
-    monkeypatch.setattr(adapter, "_reports_transaction", lambda _: False)
+    monkeypatch.setattr(adapter.undocumented, "has_transaction", lambda _: False)
     with create_shop(postgres_url).connect() as user:
         assert prices_after(user, client.cache("prices"), "ROLLBACK")[0] == 59
 
@@ -56,6 +56,56 @@ def test_transaction_that_the_driver_begins_is_seen(client, postgres_url):
             user.execute(CHANGE)
             assert cache.get("own", lambda: user.scalar(PRICE)) == 59
         assert cache.peek("own") is None
+
+
+@pytest.mark.parametrize("kind", [sa.Connection, Session])
+@pytest.mark.parametrize("end", ["close", "statement", "ROLLBACK", "rollback()"])
+@pytest.mark.parametrize("driver", ["psycopg", "pymysql", "mysqlconnector"])
+def test_commit_of_the_driver_is_no_rollback(client, request, driver, kind, end):
+    cache = client.cache("prices")
+    url = create_shop(
+        request.getfixturevalue("postgres_url" if driver == "psycopg" else "mariadb_url")
+    ).url
+    url = url.set(drivername=f"{url.get_backend_name()}+{driver}")
+    with kind(sa.create_engine(url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)) as user:
+        own = (user.connection() if kind is Session else user).connection.driver_connection
+        own.cursor().execute("BEGIN")
+        user.execute(CHANGE)
+        cache.invalidate("login", "visited")
+        cache.set("login", 1)
+        contextvars.Context().run(cache.get, "visited", lambda: 49)
+        if end == "ROLLBACK":
+            user.execute(sa.text(end))
+        elif end == "rollback()":
+            user.rollback()
+        else:
+            own.commit()
+        if end == "statement":
+            user.execute(PRICE).all()
+            assert cache.peek("visited") is None
+    assert cache.peek("visited") is None
+    assert bool(cache.peek("login")) == (end in ("close", "statement"))
+
+
+def test_implicit_commit_is_no_rollback(client, mariadb_url):
+    cache = client.cache("prices")
+    with create_shop(mariadb_url).connect() as user:
+        user.execute(sa.text("BEGIN"))
+        user.execute(CHANGE)
+        cache.invalidate("login")
+        cache.set("login", 1)
+        user.execute(sa.text("CREATE TABLE other (n INTEGER)"))
+    assert cache.peek("login")
+
+
+@pytest.mark.parametrize("mode", [0, 1])
+def test_mysql_connector_whose_mode_is_set_by_text(client, mariadb_url, mode):
+    url = create_shop(mariadb_url).url.set(drivername="mysql+mysqlconnector")
+    options = {"init_command": f"SET autocommit={mode}"}
+    with sa.create_engine(url, connect_args=options, poolclass=sa.NullPool).connect() as user:
+        user.execute(CHANGE)
+        client.cache("prices").get("lamp", lambda: user.scalar(PRICE))
+    assert bool(client.cache("prices").peek("lamp")) == bool(mode)
 
 
 @pytest.mark.anyio

@@ -1,7 +1,7 @@
 """A transaction that a cursor begins with SQL text counts like ``atomic()``."""
 
 import pytest
-from django.db import connection
+from django.db import IntegrityError, connection
 
 from fencepost._transactions import django as atomic
 from fencepost.integrations.django import get_client
@@ -31,3 +31,35 @@ def test_nothing_uncommitted_or_old_stays_cached(end):
 def test_control_that_overlooks_the_text(monkeypatch):
     monkeypatch.setattr(atomic, "boundary_of", lambda _: None)
     assert cached_after("ROLLBACK") == ["own", "visited"]
+
+
+def fail_and_roll_back(cursor):
+    with pytest.raises(IntegrityError):
+        cursor.execute("INSERT OR ROLLBACK INTO required VALUES (NULL)")
+
+
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("start", ["BEGIN", "SAVEPOINT first"])
+@pytest.mark.parametrize(
+    ("end", "commits"),
+    [
+        (lambda _: connection.connection.commit(), True),
+        (lambda cursor: cursor.executescript("SELECT 1;"), True),
+        (lambda cursor: cursor.execute("ROLLBACK"), False),
+        (fail_and_roll_back, False),
+    ],
+)
+def test_cache_works_after_any_end(start, end, commits):
+    notes = get_client().cache("notes")
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE TEMP TABLE IF NOT EXISTS required (n NOT NULL)")
+        cursor.execute(start)
+        write("new")
+        notes.get("own", titles)
+        notes.invalidate("login", "visited")
+        notes.set("login", 1)
+        elsewhere(lambda: notes.get("visited", lambda: "old"))
+        end(cursor)
+    notes.get("later", titles)
+    cached = [key for key in ("own", "visited", "later", "login") if notes.peek(key)]
+    assert cached == ["later", "login"][: 1 + commits]

@@ -38,7 +38,9 @@ def before_begin(listener: TransactionListener) -> TransactionListener:
     return listener
 
 
-def after_end(listener: Callable[[Connection, bool], None]) -> None:
+def after_end(
+    listener: Callable[[Connection, bool], None], before_rollback: TransactionListener | None = None
+) -> None:
     """Call a listener when a connection's transaction has ended, with whether it has committed."""
 
     def wrap(method: Callable[[RootTransaction], None], commits: bool) -> Any:
@@ -47,6 +49,8 @@ def after_end(listener: Callable[[Connection, bool], None]) -> None:
             if self.connection.get_transaction() is not self:
                 return method(self)
             try:
+                if before_rollback and not commits:
+                    before_rollback(self.connection)
                 method(self)
             except BaseException:
                 listener(self.connection, False)
