@@ -48,6 +48,7 @@ class Site:
     def begin(self):
         self.block = transaction.atomic()
         self.block.__enter__()
+        self.posts.update(like_count=0)  # 2.0.0 repeats a deletion only after a write.
 
     def commit(self):
         self.block.__exit__(None, None, None)
