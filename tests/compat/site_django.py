@@ -45,6 +45,9 @@ class Site:
     def cache(self, method, *arguments):
         return getattr(cache, method)(*arguments)
 
+    def load(self, key, value):
+        return cache.get_or_set(key, lambda: value)
+
     def begin(self):
         self.block = transaction.atomic()
         self.block.__enter__()

@@ -16,7 +16,7 @@ def test_note_of_a_fill_loses_no_deletion(server_url, namespace, tmp_path):
         for key in ("loaded", "filled"):
             old.cache("delete", key)
             assert new.cache("get", key) is None
-        new.cache("get_or_set", "loaded", 49)
+        new.load("loaded", 49)
         for key in ("loaded", "filled"):
             new.cache("set", key, 49)
         old.commit()
