@@ -294,6 +294,16 @@ def test_response_is_found_inside_a_dependency(cache, hold):
         assert response.status_code == 404
 
 
+def test_dependency_may_hold_a_proxy_without_a_target(cache):
+    class Proxy:
+        @property
+        def __dict__(self):
+            raise LookupError("no request is active")
+
+    route = cache.cached(lambda service: "page")(lambda service: "loaded")
+    assert route(types.SimpleNamespace(user=Proxy())) == "loaded"
+
+
 def test_hit_loses_the_status_without_the_check(cache, monkeypatch):
     monkeypatch.setattr(decorator, "of_response", lambda _: None)
     assert [each.status_code for each in answers_of(cache, set_status)] == [404, 200, 200]
@@ -389,6 +399,50 @@ def test_write_behind_needs_the_session_and_serves_only_its_database(client, dat
         assert cached.refresh(session, 1).value == 7
     writer.drain()
     assert prices_in(cached, databases) == [60, 7]
+
+
+def untyped_price(session, product: int) -> int:
+    return price_in(session)
+
+
+def test_write_behind_needs_a_session_that_has_no_annotation(client, databases):
+    cache = client.cache("behind", shards=1)
+    cached = cache.cached(lambda session, product: f"price:{product}")(untyped_price)
+    writer = cache.behind(lambda batch: None, gate=None, auto_flush=False)
+    before = prices_in(cached, databases)
+    with pytest.raises(Refused, match="pass the session"):
+        writer.set(cached.key(product=1), 60)
+    assert prices_in(cached, databases) == before
+    with Session(databases[0]) as session:
+        writer.set(cached.key(session, 1), 60)
+    assert prices_in(cached, databases) == [60, 7]
+
+
+def test_untyped_session_gets_an_unsaved_value_without_the_check(client, databases, monkeypatch):
+    monkeypatch.setattr(keys.FunctionKeys, "lacks_untyped", lambda *_: False)
+    cache = client.cache("behind", shards=1)
+    cached = cache.cached(lambda session, product: f"price:{product}")(untyped_price)
+    cache.behind(lambda batch: None, gate=None, auto_flush=False).set(cached.key(product=1), 60)
+    assert prices_in(cached, databases) == [60, 60]
+
+
+def test_saved_value_may_omit_an_argument_that_has_no_annotation(cache, databases):
+    cached = cache.cached(lambda context, name: f"code:{name}")(lambda context, name: "loaded")
+    cache.set(cached.key(name="ann"), "written")
+    assert cached(object(), "ann") == "written"
+    with Session(databases[0]) as session:
+        assert cached(session, "ann") == "loaded"
+
+
+def test_write_behind_may_omit_an_annotated_argument_that_is_no_session(client):
+    cache = client.cache("behind", shards=1)
+
+    @cache.cached(lambda self, request, product: f"tax:{product}")
+    def tax(self, request: Request, product: int) -> int:
+        return 0
+
+    cache.behind(lambda batch: None, gate=None, auto_flush=False).set(tax.key(product=1), 2)
+    assert tax(object(), Request({"type": "http"}), 1) == 2
 
 
 def test_write_behind_needs_the_instance_only_if_the_method_uses_it(client, databases):
