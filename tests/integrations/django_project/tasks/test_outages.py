@@ -1,6 +1,7 @@
 """Tasks whose database or cache server stops."""
 
 import math
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -220,6 +221,16 @@ def test_task_fails_without_another_start_if_the_outage_lasts(own_postgres, data
     finally:
         own_postgres.start()
     assert result.errors[-1].exception_class is OperationalError
+
+
+def test_task_waits_only_for_the_database_that_has_raised(database, monkeypatch):
+    def fail():
+        with connections["default"].wrap_database_errors:
+            raise connections["default"].Database.OperationalError
+
+    monkeypatch.setattr(runner, "_aliases_with_errors", lambda: ("analytics",))
+    with ThreadPoolExecutor(1) as thread:
+        assert runner._failed_databases(thread.submit(fail).exception()) == ("default",)
 
 
 @pytest.mark.parametrize("down", [{"analytics"}, {"analytics", "default"}])
