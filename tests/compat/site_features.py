@@ -166,6 +166,15 @@ class Site:
             self.task.send(subject)
             self.describe.send(Decimal("1.50"))
 
+    def begin_with_digest(self, subject):
+        self.writing = self.stack.enter_context(self.engine.connect())
+        self.writing.execute(sa.text("INSERT INTO drafts VALUES ('a', 'b')"))
+        self.digest.send(subject)
+
+    def end_with_digest(self):
+        self.writing.commit()
+        self.writing.close()
+
     def add_to_outbox(self, subject):
         with self.engine.begin() as connection:
             outbox.add(connection, self.task, subject)

@@ -1,6 +1,7 @@
 """The last release and this source share a server and a database. Likes have ``test_mixed_likes.py``."""
 
 import sqlite3
+import time
 from contextlib import closing
 
 import pytest
@@ -129,6 +130,18 @@ def test_last_release_runs_held_jobs_with_a_long_key_or_no_annotation(pair):
     new, old = pair
     new.send_in_transaction("long " * 100)
     assert sorted(old.work()) == ["Decimal('1.50')", "long " * 100]
+
+
+@pytest.mark.parametrize("pair", ["rollback"], indirect=True)
+def test_held_send_does_not_undo_a_debounced_send_of_the_last_release(pair):
+    new, old = pair
+    new.begin_with_digest("early")
+    time.sleep(0.01)  # The last release tells sends apart only by their milliseconds.
+    old.send_digest("late")
+    until_sync(old.work)
+    new.end_with_digest()
+    assert old.work() == ["late"]
+    assert new.waiting() == 0
 
 
 def test_finished_job_keeps_its_key_and_its_result_for_the_other_release(pair):

@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
-from datetime import UTC, datetime, timedelta
+import threading
+from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 import sqlalchemy as sa
@@ -204,6 +205,68 @@ def test_end_of_transaction_does_not_undo_a_later_debounced_send(client, writing
         elsewhere(site.task.send, 3)
     until_sync(lambda: site.work()[1:])
     assert site.ran == [2, 3]
+
+
+@pytest.mark.parametrize("meets_duplicate", [True, False])
+@pytest.mark.parametrize(
+    ("later", "ran"), [([1], [1, 1]), ([2, 1], [1, 1]), ([2], [2]), ([1, 2], [2])]
+)
+def test_debounced_send_is_repeated_only_if_its_arguments_are_the_latest(
+    client, writing, meets_duplicate, later, ran
+):
+    site = Site(client, key=lambda n: "all", debounce=0.001)
+    if meets_duplicate:
+        site.task.send(0)
+    with writing():
+        site.task.send(1)
+        site.queue.before_send(lambda _, headers: headers.update(trace="other"))
+        elsewhere(site.queue.add_many, [site.task.message(n) for n in later])
+        until_sync(site.work_elsewhere)
+    assert site.work() == ran
+
+
+@pytest.mark.parametrize("checks", [True, False], ids=["safe", "control"])
+def test_repeat_tells_the_time_zones_of_arguments_apart(client, writing, checks):
+    site = Site(client, key=lambda n: "all", debounce=0.001)
+    binding = site.queue.binding
+    if not checks:
+        scripts = mutate(SCRIPTS, "add", "not is_latest_call(q, record, key)", "false")
+        binding.context = dataclasses.replace(binding.context, scripts=scripts)
+    now = datetime.now(UTC)
+    with writing():
+        site.task.send(now)
+        elsewhere(site.task.send, now.astimezone(timezone(timedelta(hours=2))))
+        until_sync(site.work_elsewhere)
+    assert len(site.work()) == (1 if checks else 2)
+
+
+def test_repeat_follows_a_debounced_job_that_is_still_running(client, database):
+    queue, seen = client.jobs("q"), []
+    has_read, has_committed = threading.Event(), threading.Event()
+
+    @queue.job(key=same, debounce=0.001)
+    def index(n):
+        seen.append(has_committed.is_set())
+        has_read.set()
+        has_committed.wait(30)
+
+    with queue.worker():
+        with database.begin() as connection:
+            connection.execute(WRITE)
+            index.send(1)
+            elsewhere(index.send, 1)
+            assert has_read.wait(30)
+        has_committed.set()
+        until_sync(lambda: seen == [False, True])
+
+
+def test_undisturbed_debounced_send_runs_once(client, writing):
+    site = Site(client, key=same, debounce=0.001)
+    with site.queue.worker(), writing():
+        site.task.send(1).result(wait=30)
+        site.task.send(2)
+    until_sync(lambda: site.work()[1:])
+    assert site.ran == [1, 2]
 
 
 def test_hold_does_not_revive_an_expired_job(client, writing):

@@ -5,12 +5,14 @@ gives it its own due time when the transactions end. Otherwise it starts after `
 
 A send cannot hold the waiting duplicate that it meets. If that job has started by the end of the
 transactions, it may have read the old rows, so the send is repeated. A debounced send holds its
-duplicate instead. It is never repeated, because that could undo a later send with newer arguments.
+duplicate instead, but a later send of the key ends that hold. It is then repeated too, unless the
+latest send had other arguments, which a repeat would undo.
 """
 
 from __future__ import annotations
 
 import contextlib
+import secrets
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -58,6 +60,11 @@ class _Send:
         if not self.job.when.startswith("+"):
             return self.job.when
         return f"+{max(int(self.job.when) - int((now - self.sent_at) * 1000), 0)}"
+
+    def repeat(self, now: float) -> NewJob:
+        """Return the job that repeats this send. The job with its own id may still be running."""
+        job = self.job._replace(when=self.when(now))
+        return job._replace(id=secrets.token_hex(10), is_repeat=True) if job.moves else job
 
 
 class Holds:
@@ -131,15 +138,18 @@ class Holds:
     async def _finish(self, io: Port) -> None:
         now = clock()
         sends = self.sends.copy()
+        for send in sends.values():
+            if send.job.moves and send.until_ms and now - send.sent_at < HOLD_MS / 1000:
+                send.repeats = True  # If its job has started, another send has ended the hold.
         with self._logging_failure():
             jobs = []
             for id in await self.release(io, sends):
                 send = sends[id]
-                if send.repeats and _can_repeat(send.job):
+                if send.repeats and FOLLOWS in unpack(send.job.record).limit_list:
                     status = await protocol.status(io, self._queue, id)
                     # A job that has expired or was replaced has a reason, unlike a cancelled one.
                     if status.state != "cancelled" or status.outcome:
-                        jobs.append(send.job._replace(when=send.when(now)))
+                        jobs.append(send.repeat(now))
             for batch in protocol.job_batches(jobs):
                 await self._add(batch, io)
 
@@ -180,11 +190,6 @@ def _needs_end(send: _Send, verdict: str, id: str, earlier: _Send | None) -> boo
     send.until_ms = 0
     send.repeats = True
     return verdict == "kept" and id != send.job.id and not is_held
-
-
-def _can_repeat(job: NewJob) -> bool:
-    """Return whether a job is not debounced, and its key allows a run after the current one."""
-    return not job.moves and FOLLOWS in unpack(job.record).limit_list
 
 
 def _of_queue(client: ClientContext, queue: QueueContext) -> Iterator[Holds]:

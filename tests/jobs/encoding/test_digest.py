@@ -195,7 +195,7 @@ def test_server_does_not_read_the_arguments(client, is_duplicate):
     shop = Shop(client, expires=1500)
     limit = "local steps = 0\nlocal function read_head(text, at)\nsteps = steps + 1\n"
     limit += "if steps > 100 then redis.call('DEL', q.bodies) end"
-    scripts = mutate(SCRIPTS, "add", "local function read_head(text, at)", limit)
+    scripts = mutate(SCRIPTS, "add", "local function read_head(text, at)", limit, times=2)
     shop.queue.binding.context = replace(shop.queue.binding.context, scripts=scripts)
     rows = [{"id": number, "at": TOKYO} for number in range(200)]
     job = shop.retrying(rows, 1)

@@ -27,12 +27,46 @@ local SEND_KEPT_MS = 600000
 
 local function send_entry(record, key) return 'd' .. scoped_key(record, key) end
 
-local function remember_send(q, record, key, sent_ms)
-  redis.call('ZADD', q.remembered, 'GT', digits(sent_ms + SEND_KEPT_MS), send_entry(record, key))
+-- A held send adds an entry for its arguments, whose score equals the key's while they are the latest.
+local function call_entry(record, key)
+  -- needs: msgpack
+  local at, count = read_head(record, record:find('\n', 1, true) + 1)
+  local after = skip_values(record, at, math.min(count, 3))
+  local call = record:sub(at, after - 1) .. (count < 3 and '\128' or '')
+  local fields = 0
+  if count > 3 then after, fields = read_head(record, after) end
+  for _ = 2, fields or 0, 2 do
+    at, after = after, skip_values(record, after, 2)
+    local name = record:sub(at, at + 5)
+    if name == '\165zones' or name == '\165exact' then call = call .. record:sub(at, after - 1) end
+  end
+  return 'a' .. redis.sha1hex(call .. scoped_key(record, key))
+end
+
+local function remember_send(q, record, key, sent_ms, when)
+  local entry, score = send_entry(record, key), digits(sent_ms + SEND_KEPT_MS)
+  local is_later = redis.call('ZADD', q.remembered, 'GT', 'CH', score, entry) == 1
+  -- A held send has an absolute time. Only a key that has had one needs its arguments compared.
+  local may_be_held = when:find('^%d')
+  if may_be_held then
+    redis.call('ZADD', q.remembered, 'GT', score, 'h' .. entry)
+  elseif not redis.call('ZSCORE', q.remembered, 'h' .. entry) then
+    return
+  end
+  -- Each send of one millisecond needs its own score.
+  if not is_later then score = redis.call('ZINCRBY', q.remembered, 0.001, entry) end
+  local is_readable, call = pcall(call_entry, record, key) -- A damaged outbox row must not stop the relay.
+  if is_readable then redis.call('ZADD', q.remembered, may_be_held and 'GT' or 'XX', score, call) end
 end
 
 local function was_sent_after(q, record, key, time_ms)
-  return is_remembered(q, send_entry(record, key), time_ms + SEND_KEPT_MS)
+  local score = redis.call('ZSCORE', q.remembered, send_entry(record, key))
+  return score and math.floor(score) > time_ms + SEND_KEPT_MS
+end
+
+local function is_latest_call(q, record, key)
+  local scores = redis.call('ZMSCORE', q.remembered, send_entry(record, key), call_entry(record, key))
+  return scores[1] and scores[1] == scores[2]
 end
 
 -- Keeps an id taken. Its kind is 'i' for a job, or 'm' for a debounced send that has joined another job.
@@ -62,6 +96,7 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, s
   if exists and not result and is_dead(q, id) then return 'X', id end
   if window ~= '-' then
     key, record = key_of_task(q, record, key, now_ms)
+    if mode == 'r' and not is_latest_call(q, record, key) then return 'K', id end
     local code, holder = key_conflict(q, id, key, now_ms)
     if remember_ms ~= '0' and is_remembered(q, 'm' .. id, now_ms) then return 'K', code ~= 'L' and holder or id end
     -- The running job may have read its data already, so this one takes over the key and waits for its end.
@@ -86,7 +121,7 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, s
       put_last(q, holder, record, priority, due_ms, now_ms)
       redis.call('HSET', q.bodies, holder, record)
       log_event(q, 'A', holder, now_ms, digits(due_ms))
-      remember_send(q, record, key, sent_ms or now_ms)
+      remember_send(q, record, key, sent_ms or now_ms, when)
       remember_id(q, 'm', id, remember_ms, now_ms)
       return 'M', holder, due_ms
     end
@@ -97,7 +132,7 @@ local function add_one(q, id, when, mode, remember_ms, record, result, now_ms, s
   put_last(q, id, record, priority, due_ms, now_ms)
   redis.call('HSET', q.bodies, id, record)
   if window ~= '-' then redis.call('HSET', q.unique, key, id) end
-  if window ~= '-' and mode == 'm' then remember_send(q, record, key, sent_ms or now_ms) end
+  if window ~= '-' and mode == 'm' then remember_send(q, record, key, sent_ms or now_ms, when) end
   remember_id(q, 'i', id, remember_ms, now_ms)
   log_event(q, 'A', id, now_ms, digits(due_ms))
   return 'C', id, due_ms

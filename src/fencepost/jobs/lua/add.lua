@@ -7,6 +7,7 @@
 --        Each code but C adds the existing id.
 --        A run in ARGV is count, when, mode, remember_ms, then id and record of jobs with one header.
 --        The mode is k to keep a duplicate, or m to move it. The latest possible time of the send may follow the m.
+--        The mode r repeats a held debounced send. It acts as k, unless a later send had other arguments.
 local poll_ms, history_size = tonumber(ARGV[1]), tonumber(ARGV[2])
 
 local q = enqueue_keys(KEYS)
