@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 
 from fencepost import AsyncClient
 from fencepost._core.port import run_sync
+from fencepost._core.runners import Runner
 from fencepost.cache.arguments import DEFAULT_READ
 from fencepost.cache.engine import waiting
 from fencepost.cache.protocol import lookup, write
@@ -119,7 +120,7 @@ def test_background_task_belongs_to_its_request(
     own = AsyncClient.from_url(server_url, namespace=namespace)
     app = FastAPI(lifespan=own.lifespan)
     if route == "control":
-        monkeypatch.setattr(waiting, "runner", waiting.Runner)
+        monkeypatch.setattr(waiting, "runner", Runner)
 
     def get_session():
         session.execute(text("SELECT 1"))

@@ -2,12 +2,15 @@
 
 import asyncio
 import contextlib
+import gc
+import weakref
 from contextvars import Context
 
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
+from fencepost._core.runners import runner
 from fencepost._transactions import notes as module
 from fencepost._transactions import sqlalchemy as adapter
 from fencepost._transactions.notes import notes
@@ -76,6 +79,48 @@ def test_value_that_is_set_after_the_invalidation_stays(cache, sessions):
     Context().run(cache.set, "code", "1234")
     Context().run(session.commit)
     assert cache.peek("code").value == "1234"
+
+
+def test_value_stays_although_its_note_has_been_copied_and_deleted(cache, sessions):
+    session, route = sessions(), Context()
+    Context().run(session.begin)
+    route.run(cache.invalidate, "code")
+    route.run(session.execute, CHANGE)
+    adapter.trim_notes()
+    route.run(cache.set, "code", "1234")
+    Context().run(session.commit)
+    assert cache.peek("code").value == "1234"
+
+
+def test_value_stays_although_another_request_has_invalidated_its_tag_too(cache, sessions):
+    session, route = sessions(), Context()
+    Context().run(session.execute, CHANGE)
+    route.run(cache.invalidate_tags, "codes")
+    Context().run(cache.invalidate_tags, "codes")
+    route.run(cache.set, "code", "1234", tags=["codes"])
+    Context().run(session.commit)
+    assert cache.peek("code").value == "1234"
+
+
+def test_cache_without_invalidations_leaves_no_notes(client, cache, sessions):
+    Context().run(sessions().begin)
+    cache.invalidate("lamp")
+    before = notes.since(EVERYTHING)
+    client.cache("codes").set("code", "1234")
+    assert notes.since(EVERYTHING) == before
+
+
+def test_notes_do_not_keep_their_callers_alive(cache, sessions):
+    def request(session):
+        with session.begin():
+            cache.invalidate("lamp")
+            cache.set("lamp", 1)
+            return weakref.ref(runner()), weakref.ref(adapter.current(session))
+
+    Context().run(sessions().begin)
+    references = Context().run(request, sessions())
+    gc.collect()
+    assert [each() for each in references] == [None, None]
 
 
 @pytest.mark.parametrize("has_written", [True, False])

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 import sys
 import threading
 import weakref
@@ -21,19 +22,22 @@ from typing import Any, Final
 from fencepost._core import undocumented
 
 _MAX_RECENT: Final = 16
+_numbers: Final = itertools.count()
 
 
 class Runner:
     """A task, or a thread in one context. A pool's thread is thus a new runner for each job.
 
     Attributes:
+        number: Identifies it without keeping it alive.
         recent: The last SQLAlchemy transactions that it has used.
         checks: The watches of its open blocks that check their reads.
     """
 
-    __slots__ = ("__weakref__", "checks", "recent")
+    __slots__ = ("__weakref__", "checks", "number", "recent")
 
     def __init__(self) -> None:
+        self.number = next(_numbers)
         self.recent: deque[weakref.ref[Any]] = deque(maxlen=_MAX_RECENT)
         self.checks: set[weakref.ref[Any]] = set()
 

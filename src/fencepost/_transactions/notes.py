@@ -37,7 +37,7 @@ class Notes(PerProcess):
     A coroutine's note therefore also concerns the transactions that threads still seem to use.
 
     Attributes:
-        latest: The ``tick()`` of the last note, or 0 if there is none.
+        latest: The ``tick()`` of the last note, or 0 if no transaction can still have one.
     """
 
     __slots__ = ("_count", "_kinds", "_lock", "latest")
@@ -76,7 +76,7 @@ class Notes(PerProcess):
                 oldest, kept = min(starts, default=now), MAX_BEFORE_A_WRITE if is_full else 0
                 while len(notes) > kept and next(iter(notes.values())).tick < oldest:
                     notes.popitem(last=False)
-            if not any(self._kinds):
+            if not needs and not any(self._kinds):  # An open transaction may have copies.
                 self.latest = 0
 
 

@@ -36,7 +36,7 @@ from fencepost._core.aio import AsyncPort, running_loop
 from fencepost._core.iterables import grouped
 from fencepost._core.outage import deferrable
 from fencepost._core.port import Port, run_sync
-from fencepost._core.runners import Runner, runner
+from fencepost._core.runners import runner
 from fencepost._transactions import Step, Transaction, around, leave_notes, run_on
 from fencepost._transactions.base import tick
 from fencepost._transactions.notes import MAX_BEFORE_A_WRITE, notes
@@ -47,7 +47,8 @@ from fencepost.cache.protocol.context import new_token
 from fencepost.cache.scope import KeyScope, entry_key
 from fencepost.errors import FencepostError
 
-_Caller: TypeAlias = tuple[Runner, asyncio.AbstractEventLoop | None]
+_Caller: TypeAlias = tuple[int, asyncio.AbstractEventLoop | None]
+_with_notes: Final[weakref.WeakSet[Removals[Any]]] = weakref.WeakSet()
 pending: Final[set[weakref.ref[_Waiting]]] = set()
 """It is empty if no invalidation waits, so that other calls need not search for transactions."""
 
@@ -62,7 +63,7 @@ def after(
     """Invalidate entries at the end of each transaction, with their revisions if all have committed."""
     has_revision = any(each is not None for each in entries.values())
     steps = [each.step() for each in transactions] if has_revision else []
-    caller = runner(), running_loop()
+    caller = runner().number, running_loop()
     for transaction in transactions:
         transaction.attached(_Waiting).add(_original(cache), entries, hard, steps, caller)
 
@@ -71,13 +72,16 @@ def after_passed(
     own: Sequence[Transaction], cache: Removals[Any], entries: Targets, *, hard: bool
 ) -> None:
     """Invalidate entries at the end of each passed transaction that writes, other than ``own``."""
-    cache, caller = _original(cache), (runner(), running_loop())
+    cache, caller = _original(cache), (runner().number, running_loop())
+    skipped = (*map(weakref.ref, own),)  # An idle session can keep a note for long.
 
-    def add(transaction: Transaction, key: tuple[object, Target, bool]) -> None:
-        if transaction not in own:
+    def add(transaction: Transaction, key: tuple[object, Target, bool, int]) -> None:
+        if weakref.ref(transaction) not in skipped:
             transaction.attached(_IfPassed).add(cache, {key[1]: None}, hard, [], caller)
 
-    leave_notes([(cache, each, hard) for each in entries], add)
+    _with_notes.add(cache)
+    # The repeat of a tag or a clear spares only its callers' values, so each caller needs a note.
+    leave_notes([(cache, e, hard, isinstance(e, str) or caller[0]) for e in entries], add)
 
 
 def only_after(transaction: Transaction, cache: Removals[Any], entries: Targets) -> None:
@@ -90,8 +94,8 @@ def only_after(transaction: Transaction, cache: Removals[Any], entries: Targets)
 def spare(cache: Removals[Any], tokens: Mapping[str, str]) -> None:
     """Protect the values that the caller has just set from the repeats of its invalidations."""
     own, _ = around(cache._io, passed=False)
-    cache, caller = _original(cache), runner()
-    used = [each for each in map(call, caller.recent.copy()) if each and each.is_open]
+    cache, caller = _original(cache), runner().number
+    used = [each for each in map(call, runner().recent.copy()) if each and each.is_open]
     for transaction in dict.fromkeys(own + used):
         transaction.apply_notes()
         for kind in _Waiting, _IfPassed:
@@ -99,12 +103,13 @@ def spare(cache: Removals[Any], tokens: Mapping[str, str]) -> None:
             waiting.spare(
                 cache, tokens, transaction.has_written, None if transaction in own else caller
             )
+    skipped = (*map(weakref.ref, own + used),)
 
     def keep(transaction: Transaction, key: tuple[object, str]) -> None:
-        if transaction not in own + used:
+        if weakref.ref(transaction) not in skipped:
             transaction.attached(_IfPassed).spare(cache, {key[1]: tokens[key[1]]}, True, caller)
 
-    if notes.latest:
+    if notes.latest and cache in _with_notes:
         leave_notes([(cache, key) for key in tokens], keep)
 
 
@@ -134,7 +139,7 @@ class _Waiting:
         self._by_cache: dict[Removals[Any], Invalidation] = {}
         self._revisions: list[tuple[Invalidation, Targets, list[Step]]] = []
         self._sets: dict[Removals[Any], dict[Any, tuple[str, Step | None]]] = {}
-        self._callers: set[Runner] = set()  # A request's background tasks have its runner.
+        self._callers: set[int] = set()  # A request's background tasks have its runner.
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def add(
@@ -169,7 +174,7 @@ class _Waiting:
         cache: Removals[Any],
         tokens: Mapping[str, str],
         has_written: bool,
-        caller: Runner | None,
+        caller: int | None,
     ) -> None:
         """Keep the values of a ``caller`` that has invalidated. None is the transaction's user."""
         own = self._by_cache.get(cache)
@@ -211,7 +216,7 @@ class _IfPassed(_Waiting):
         cache: Removals[Any],
         tokens: Mapping[str, str],
         has_written: bool,
-        caller: Runner | None,
+        caller: int | None,
     ) -> None:
         super().spare(cache, tokens, has_written, caller)
         if (own := self._by_cache.get(cache)) is not None:
