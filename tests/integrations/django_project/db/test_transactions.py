@@ -113,6 +113,34 @@ def test_pattern_before_the_commit_revokes_only_loaded_values(database, cache, h
 
 
 @sqlite_only
+@pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK", "commit", "rollback"])
+def test_cache_works_after_a_textual_transaction(database, cache, end):
+    with connection.cursor() as cursor:
+        cursor.execute("BEGIN")
+        Member.objects.create()
+        cache.get_or_set("inside", count)
+        cursor.execute(end) if end.isupper() else getattr(connection.connection, end)()
+    cache.delete("after")
+    cache.get_or_set("after", count)
+    assert cache.get_many(["inside", "after"]) == {"after": int(end.upper() == "COMMIT")}
+
+
+@sqlite_only
+@pytest.mark.parametrize(("end", "cached"), [("COMMIT", 1), ("ROLLBACK", None)])
+def test_loader_with_a_textual_transaction(database, cache, end, cached):
+    def load():
+        with connection.cursor() as cursor:
+            cursor.execute("BEGIN")
+            Member.objects.create()
+            value = count()
+            cursor.execute(end)
+        return value
+
+    cache.get_or_set("count", load)
+    assert cache.get("count") == cached
+
+
+@sqlite_only
 def test_committed_writes_and_test_cases_fill_the_cache(database, cache):
     cache.get_or_set("created", lambda: Member.objects.get_or_create(pk=1)[1])
     block = transaction.atomic()
