@@ -64,6 +64,17 @@ def test_without_autocommit_a_task_waits_only_for_a_write():
     transaction.set_autocommit(True)
 
 
+def test_task_is_not_lost_if_the_driver_commits(work):
+    with connection.cursor() as cursor:
+        cursor.execute("BEGIN")
+    Member.objects.create()
+    tasks.echo.enqueue("the last step of a script")
+    connection.connection.commit()
+    assert not deferred.waiting
+    work()
+    assert tasks.calls == ["the last step of a script"]
+
+
 def test_no_failure_at_the_commit_skips_another_task(monkeypatch, work):
     add, failures = protocol.add, [Unavailable("the server is down")]
 

@@ -75,7 +75,7 @@ class QueuedBackend(BaseEmailBackend):
         if self._has_own_options:
             return _at_commit(partial(self._send_here, outgoing))
         outbox = project_settings().get("OUTBOX")
-        if any(each.connection.alias == outbox for each in _open_transactions()):
+        if any(each.connection.alias == outbox for each in atomic.awaited()):
             return self._enqueue(outgoing)
         # An earlier enqueue() would lose the mail if Redis failed just before the commit.
         return _at_commit(partial(self._enqueue, outgoing))
@@ -144,14 +144,9 @@ def _warn(reason: str) -> None:
     log.warning("a mail is sent by its caller, because it was not enqueued: %s", reason)
 
 
-def _open_transactions() -> list[atomic.OfConnection]:
-    """Without autocommit, a connection always has one, which nobody commits unless it has written."""
-    return [each for each in atomic.of_thread() if each.is_atomic or each.has_written]
-
-
 def _at_commit(send: Callable[[], int]) -> int:
     """Call ``send`` now, or after the last of this thread's transactions has committed."""
-    if not (steps := [transaction.step() for transaction in _open_transactions()]):
+    if not (steps := [transaction.step() for transaction in atomic.awaited()]):
         return send()
 
     def send_if_committed() -> None:

@@ -20,7 +20,7 @@ from django.conf import settings
 from django.utils.module_loading import import_string
 
 from fencepost._core.commands import parse_map
-from fencepost._transactions import Transaction, django
+from fencepost._transactions import Transaction
 from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.tasks.framework import base
 from fencepost.jobs.details import details_key
@@ -204,14 +204,6 @@ def _datetime(timestamp: float | None) -> datetime | None:
 
 
 # -- Holding an enqueued task back until its caller's transactions have committed.
-
-
-def open_transactions() -> Sequence[Transaction]:
-    """Return the transactions that a task must wait for.
-
-    Without autocommit, a connection always has one, which nobody commits unless it has written.
-    """
-    return [each for each in django.of_thread() if each.is_atomic or each.has_written]
 
 
 class Deferred:
