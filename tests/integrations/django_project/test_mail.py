@@ -219,6 +219,33 @@ def test_error_after_a_delivery_repeats_no_mail_and_loses_none(smtp, configure, 
     assert GONE in jobs("dead", "default")
 
 
+class Delegating(Wrapping):
+    def __init__(self, **options):
+        self.inner = EmailBackend(**options)
+
+
+class Reconnecting(EmailBackend):
+    def send_messages(self, messages):
+        self.close()
+        return super().send_messages(messages)
+
+
+@pytest.mark.parametrize("kind", [Delegating, Reconnecting])
+def test_mail_stays_one_job_if_its_backend_has_its_own_connection(smtp, configure, work, kind):
+    from fencepost.integrations.django.mail import delivery
+
+    deliver_through(configure, smtp, kind)
+    smtp.replies = {BOB: "451 later", GONE: "550 unknown"}
+    send(BOB, GONE)
+    with mock.patch.object(delivery, "enqueue") as enqueue:  # Each new job would split again.
+        work()
+    assert (enqueue.call_count, counts()) == (0, (1, 0))
+    del smtp.replies[BOB]
+    queue().retry_now()
+    work()
+    assert (smtp.recipients, counts()) == ([BOB], (0, 0))
+
+
 class Timed(EmailBackend):
     def open(self):
         if opened := super().open():

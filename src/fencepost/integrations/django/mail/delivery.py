@@ -88,8 +88,6 @@ def _attempt(outgoing: Outgoing, codes: dict[str, int]) -> Exception | None:
             _connect(backend, outgoing, codes)
         outgoing.send(backend)
     except Exception as error:
-        if isinstance(error, smtplib.SMTPRecipientsRefused):
-            codes.update({address: code for address, (code, _) in error.recipients.items()})
         answer = getattr(outgoing.message, "anymail_status", None)
         statuses = answer.status if answer and answer is not earlier else None
         if not statuses or statuses <= _ANYMAIL_REFUSED:
@@ -109,7 +107,11 @@ def _attempt(outgoing: Outgoing, codes: dict[str, int]) -> Exception | None:
 
 
 def _connect(backend: Any, outgoing: Outgoing, codes: dict[str, int]) -> None:
-    """Open an SMTP connection that leaves out settled addresses, and records the others' replies."""
+    """Open an SMTP connection that leaves out settled addresses, and records the others' replies.
+
+    No other connection's replies may be recorded. It would get every address again, so each new job
+    would split again.
+    """
     timeout = backend.timeout
     backend.timeout = timeout or _CONNECT_TIMEOUT
     backend.open()
@@ -122,8 +124,11 @@ def _connect(backend: Any, outgoing: Outgoing, codes: dict[str, int]) -> None:
     def send_to_the_rest(sender: str, addresses: list[str], *args: Any, **options: Any) -> Any:
         rest = [each for each in addresses if each not in outgoing.settled]
         rest = [each for each in rest if each in outgoing.only] if outgoing.only else rest
-        # It raises only if it sent nothing, and Django ignores the refusals that it returns.
-        refused = sendmail(sender, rest, *args, **options) if rest else {}
+        try:  # It raises only if it sent nothing, and Django ignores the refusals that it returns.
+            refused = sendmail(sender, rest, *args, **options) if rest else {}
+        except smtplib.SMTPRecipientsRefused as error:
+            codes.update({address: code for address, (code, _) in error.recipients.items()})
+            raise
         codes.update({each: refused[each][0] if each in refused else _SMTP_OK for each in rest})
         return refused
 
