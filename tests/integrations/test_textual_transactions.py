@@ -151,3 +151,23 @@ def test_mysql_connector_gets_no_query(client, mariadb_url, level):
 )
 def test_boundary(sql, boundary):
     assert boundary_of(sql) == boundary
+
+
+@pytest.mark.parametrize("kind", [sa.Connection, Session])
+@pytest.mark.parametrize("then", ["close", "statement", "commit()"])
+@pytest.mark.parametrize("group", ["tag", "tag and key", "clear"])
+def test_group_spares_nothing_that_the_driver_rolls_back(client, postgres_url, kind, then, group):
+    cache = client.cache("prices")
+    with kind(create_shop(postgres_url)) as user:
+        user.execute(sa.text("BEGIN"))
+        user.execute(CHANGE)
+        cache.clear() if group == "clear" else cache.invalidate_tags("shop")
+        if group == "tag and key":
+            cache.invalidate("lamp")
+        cache.set("lamp", 59, tags=["shop"])
+        (user.connection() if kind is Session else user).connection.driver_connection.rollback()
+        if then == "statement":
+            user.execute(PRICE).all()
+        elif then == "commit()":
+            user.commit()
+    assert cache.peek("lamp") is None

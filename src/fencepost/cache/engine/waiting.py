@@ -193,7 +193,10 @@ class _Waiting:
     def _end(self) -> None:
         for cache, sets in self._sets.items():
             own = self._by_cache[cache]
+            own.spares_in_groups = not self._transaction.may_be_undone
             for key, (token, step) in sets.items():
+                if not (own.spares_in_groups or key in own.entries):
+                    continue
                 if key not in own.declared and (step is None or step.is_committed):
                     own.spared[key] = token
         for own, entries, steps in self._revisions:
@@ -242,6 +245,7 @@ class Invalidation:
         tokens: The token of each value that the transaction has stored itself, and its ``tick()``.
         block_name: The name of its block on the server, once it has one.
         has_groups: Whether a tag or a clear is among the entries.
+        spares_in_groups: Whether the repeat of a tag or a clear spares values too.
         receipt: The token under which the server notes the tag versions that it ends.
     """
 
@@ -255,6 +259,7 @@ class Invalidation:
     tokens: dict[str, tuple[str, int]] = field(default_factory=dict)
     block_name: str = ""
     has_groups: bool = False
+    spares_in_groups: bool = True
     receipt: str = ""
 
     def covers(
@@ -310,7 +315,7 @@ class Invalidation:
     async def retag(self) -> None:
         """Give the spared values the next versions of its tags, which a block would prevent."""
         tags = {tag for tag in tags_in(self.entries) if Tag(tag) not in self.declared}
-        if self.receipt and tags:
+        if self.receipt and tags and self.spares_in_groups:
             with contextlib.suppress(FencepostError), deferrable():  # The values are then misses.
                 await write.retag(self.io, self.cache._context, self.spared, tags, self.receipt)
         await self._unblock([*self._retagged()], [])

@@ -39,7 +39,8 @@ def before_begin(listener: TransactionListener) -> TransactionListener:
 
 
 def after_end(
-    listener: Callable[[Connection, bool], None], before_rollback: TransactionListener | None = None
+    listener: Callable[[Connection, bool], None],
+    before: Callable[[Connection, bool], None] | None = None,
 ) -> None:
     """Call a listener when a connection's transaction has ended, with whether it has committed."""
 
@@ -49,8 +50,8 @@ def after_end(
             if self.connection.get_transaction() is not self:
                 return method(self)
             try:
-                if before_rollback and not commits:
-                    before_rollback(self.connection)
+                if before:
+                    before(self.connection, commits)
                 method(self)
             except BaseException:
                 listener(self.connection, False)
