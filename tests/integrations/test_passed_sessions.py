@@ -102,6 +102,32 @@ def test_value_stays_although_another_request_has_invalidated_its_tag_too(cache,
     assert cache.peek("code").value == "1234"
 
 
+def test_commit_in_sql_text_repeats_an_invalidation(cache, sessions):
+    with sessions().bind.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        Context().run(connection.exec_driver_sql, "BEGIN")
+        Context().run(connection.execute, CHANGE)
+        invalidate_and_reload(cache, "lamp")
+        Context().run(connection.exec_driver_sql, "COMMIT")
+        assert not cache.peek("lamp")
+
+
+def test_paused_trim_keeps_the_notes_of_a_session_that_began_meanwhile(
+    cache, sessions, monkeypatch
+):
+    session, trim = sessions(), module.Notes.trim
+
+    def paused(self, needs):
+        Context().run(session.execute, CHANGE)
+        invalidate_and_reload(cache, "lamp")
+        trim(self, needs)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(module.Notes, "trim", paused)
+        adapter.trim_notes()
+    Context().run(session.commit)
+    assert not cache.peek("lamp")
+
+
 def test_cache_without_invalidations_leaves_no_notes(client, cache, sessions):
     Context().run(sessions().begin)
     cache.invalidate("lamp")
