@@ -1,15 +1,18 @@
 """A transaction that SQL text begins in autocommit mode counts like any other."""
 
 import contextvars
+import subprocess
+import sys
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from fencepost import AsyncClient
+from fencepost import AsyncClient, RefreshRejected
 from fencepost._transactions import sqlalchemy as adapter
 from fencepost._transactions.statements import boundary_of
+from fencepost.cache import Loaded
 
 PRICE = sa.text("SELECT price FROM lamp")
 CHANGE = sa.text("UPDATE lamp SET price = 59")
@@ -85,6 +88,39 @@ def test_commit_of_the_driver_is_no_rollback(client, request, driver, kind, end)
             assert cache.peek("visited") is None
     assert cache.peek("visited") is None
     assert bool(cache.peek("login")) == (end in ("close", "statement"))
+
+
+def test_handled_error_does_not_hide_the_commit_of_the_driver(client, postgres_url):
+    cache = client.cache("prices")
+    with create_shop(postgres_url).connect() as user:
+        with pytest.raises(sa.exc.ProgrammingError):
+            user.execute(sa.text("CREATE TABLE lamp (price INTEGER)"))
+        with user.connection.driver_connection.transaction():
+            user.execute(CHANGE)
+            cache.invalidate("lamp", revision=2)
+    with pytest.raises(RefreshRejected):
+        cache.set("lamp", Loaded(49, revision=1))
+
+
+SCRIPT = """
+import sys, django.conf, fencepost
+sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+django.conf.settings.configure(DATABASES={"default": sqlite})
+from django.db import connection
+cache = fencepost.Client.from_url(sys.argv[1], namespace=sys.argv[2], timeout=30).cache("prices")
+cache.invalidate("first")
+connection.cursor().execute("BEGIN")
+connection.cursor().execute("CREATE TABLE lamp AS SELECT 59 AS price")
+cache.invalidate("lamp", revision=2)
+connection.connection.commit()
+"""
+
+
+def test_exit_after_the_commit_of_djangos_driver_keeps_a_revision(client, server_url, namespace):
+    pytest.importorskip("django")
+    subprocess.run([sys.executable, "-c", SCRIPT, server_url, namespace], check=True)
+    with pytest.raises(RefreshRejected):
+        client.cache("prices").set("lamp", Loaded(49, revision=1))
 
 
 def test_implicit_commit_is_no_rollback(client, mariadb_url):
