@@ -168,6 +168,20 @@ def test_open_page_shows_a_move_and_a_deletion(ada, path, has):
     assert overflow(page) == 0
 
 
+@pytest.mark.parametrize("path", ["/activities/{}", "/activities/{}/seat", "/seats"])
+def test_notice_is_in_view_after_a_scrolled_page_has_reloaded(ada, path):
+    item = make_upcoming(ada.service)
+    ada.api.put(f"/api/activities/{item}/reminders/{ada.name}", json=REMINDER).raise_for_status()
+    ada.page.set_viewport_size({"width": 390, "height": 250})
+    page = open_page(ada, path.format(item))
+    page.locator(".card").evaluate("card => card.scrollIntoView()")
+    with page.expect_navigation():
+        ada.api.patch(f"/api/activities/{item}", json={"place": "Cellar"})
+        ada.skip_to_next_poll()
+    page.wait_for_function("() => scrollY > 0")
+    assert page.locator(".changed").bounding_box()["y"] >= 0
+
+
 def test_notice_is_true_after_a_place_is_put_back(ada):
     url = f"/api/activities/{make_upcoming(ada.service)}"
     ada.api.patch(url, json={"place": "Roof"})
