@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 from fencepost import Refused
-from fencepost.likes.following import moves
+from fencepost.likes.following import moves, writes
 from integrations.own_view import OPTIONS, POSTS, USERS, Site
 from support.until import until_sync
 
@@ -139,32 +139,106 @@ def test_item_is_locked_at_once_where_a_late_lock_could_fail(site, client, level
     assert site.counters() == [1, 0]
 
 
-@on_postgres
-@pytest.mark.parametrize("adds", [True, False])
-def test_deletion_of_a_post_waits_for_an_open_edit_without_a_deadlock(site, client, adds):
-    attach(client, site)
-    site.click(1, 2)
+def delete_beside_edit(site, model, edit, other=None):
+    """Delete post 1 or user 1 while an edit of their like is open."""
+    site.click(1, 1)
+    site.click(1, 3)
+    unlike = sa.delete(site.Like).filter_by(post_id=1, user_id=1)
     waiting = sa.text(
         "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
     )
 
     def delete():
         with Session(site.engine) as session, session.begin():
-            post = session.get(site.Post, 1)
-            set_committed_value(post, "likes", [])  # As if the model had no such relationship.
-            session.delete(post)
+            row = session.get(getattr(site, model), 1)
+            set_committed_value(row, "likes", [])  # As if the model had no such relationship.
+            session.delete(row)
 
     with ThreadPoolExecutor(1) as moderator, Session(site.engine) as session:
-        if adds:
-            session.execute(sa.insert(site.Like).values(post_id=1, user_id=1))
-        else:  # The manual advises this lock.
+        if edit == "adds":
+            rows = [{"post_id": 1, "user_id": 2}, {"post_id": 2, "user_id": 1}]
+            session.execute(sa.insert(site.Like), rows)
+        elif edit == "deletes":
+            session.execute(unlike)
+        else:
             session.get(site.Post, 1, with_for_update={"key_share": True})
-            session.execute(sa.delete(site.Like).filter_by(post_id=1, user_id=2))
-        deletion = moderator.submit(delete)
+        deletion = moderator.submit(other or delete)
         until_sync(lambda: session.scalar(waiting))
+        if edit == "locks the post first":
+            session.execute(unlike)
+        # The store would repeat its transaction after a deadlock, and so hide it.
+        session.execute(sa.text("SET LOCAL deadlock_timeout = '1ms'"))
         session.commit()
         deletion.result()
+
+
+@on_postgres
+@pytest.mark.parametrize("model", ["Post", "User"])
+@pytest.mark.parametrize("edit", ["adds", "deletes", "locks the post first"])
+def test_deletion_waits_for_an_open_edit_without_a_deadlock(site, client, model, edit):
+    attach(client, site)
+    delete_beside_edit(site, model, edit)
+    rows = site.rows()
+    assert all(row[model == "User"] != 1 for row in rows)
+    posts = POSTS[model == "Post" :]
+    assert site.counters() == [sum(item == post for item, _ in rows) for post in posts]
+
+
+@on_postgres
+def test_forget_item_waits_for_an_open_edit_without_holding_the_item(site, client):
+    likes = attach(client, site)
+    delete_beside_edit(site, "Post", "deletes", lambda: likes.forget_item(1))
     assert not site.rows()
+
+
+@on_postgres
+def test_control_deletion_that_keeps_its_item_deadlocks(site, client, monkeypatch):
+    monkeypatch.setattr(writes, "lock_beside_edits", lambda *_: None)
+    attach(client, site)
+    with pytest.raises(sa.exc.DBAPIError, match="deadlock"):
+        delete_beside_edit(site, "Post", "deletes")
+
+
+@on_postgres
+@pytest.mark.parametrize("model", ["Post", "Like"])
+def test_deletion_respects_the_lock_timeout(site, client, model):
+    attach(client, site)
+    site.click(1, 1)
+    with site.engine.connect() as holder, site.engine.connect() as connection:
+        holder.execute(sa.select(getattr(site, model)).with_for_update())
+        connection.execute(sa.text("SET LOCAL lock_timeout = '10ms'"))
+        with pytest.raises(sa.exc.DBAPIError, match="lock timeout"):
+            connection.execute(sa.delete(site.Post).filter_by(id=1))
+
+
+@on_postgres
+@pytest.mark.parametrize("total", [1, 500])
+@pytest.mark.parametrize("liked", [True, False])
+def test_one_like_counts_the_rows_of_its_post_once(site, client, total, liked):
+    attach(client, site)
+    site.click(1, 1)
+    set_count(site, total)
+    statements = []
+    sa.event.listen(site.engine, "after_cursor_execute", lambda *args: statements.append(args[2]))
+    site.click(1, 1 + liked, liked=liked)
+    assert sum("GROUP BY" in sql and "user_id IN" not in sql for sql in statements) == 1
+    assert site.counters() == [total + (1 if liked else -1), 0]
+
+
+@on_postgres
+def test_like_that_another_commit_replaces_is_not_subtracted_again(site, client):
+    attach(client, site)
+    site.click(1, 1)
+    move = sa.update(site.Like).values(user_id=2)
+    with site.engine.begin() as connection, ThreadPoolExecutor(1) as other:
+
+        @sa.event.listens_for(connection, "after_cursor_execute")
+        def overtake(connection, cursor, sql, *_):
+            if "user_id IN" in sql:
+                other.submit(run, site, move).result()
+
+        connection.execute(sa.delete(site.Like).filter_by(post_id=1, user_id=1))
+    assert site.counters() == [1, 0]
 
 
 @on_postgres

@@ -290,6 +290,7 @@ class Entry:
         stored: The counts that the items it has locked or read had before.
         surplus: For the items that it has read without a lock, the part of each count without rows.
         raced: Those of its unlocked items whose counts have changed while it ran.
+        inexact: Its unlocked items, unless the database's row count confirms the likes below.
         edited: The items whose like rows it has changed by itself, and not through a deletion.
         replaced: The items whose rows it has deleted, even if a later statement inserts them again.
         added: The new likes that the counts must include.
@@ -304,6 +305,7 @@ class Entry:
     stored: dict[Id, Any] = field(default_factory=dict)
     surplus: dict[Id, list[int]] = field(default_factory=dict)
     raced: set[Id] = field(default_factory=set)
+    inexact: set[Id] = field(default_factory=set)
     edited: set[Id] = field(default_factory=set)
     replaced: set[Id] = field(default_factory=set)
     added: list[Like] = field(default_factory=list)
@@ -372,12 +374,14 @@ class Account:
             moves.before |= {item: entry.stored[item] for item in new}
             moves.surplus |= entry.surplus
             moves.raced |= entry.raced
+            moves.inexact |= entry.inexact
             moves.edited |= entry.edited
             moves.replaced |= entry.replaced
             moves.added += entry.added
             moves.removed += entry.removed
             entry.added, entry.removed, entry.stored, entry.surplus = [], [], {}, {}
             entry.counted, entry.raced, entry.edited, entry.replaced = set(), set(), set(), set()
+            entry.inexact = set()
         moves.counted = self.counted
         if is_final:
             self.counted, self.first_read = set(), {}

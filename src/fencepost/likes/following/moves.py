@@ -46,6 +46,7 @@ class Moves:
     counted: set[Any] = field(default_factory=set)
     unsure: set[Id] = field(default_factory=set)
     raced: set[Id] = field(default_factory=set)
+    inexact: set[Id] = field(default_factory=set)
     edited: set[Id] = field(default_factory=set)
     replaced: set[Id] = field(default_factory=set)
 
@@ -58,8 +59,9 @@ class Moves:
         now = counts.read(connection, ((deltas.keys() | self.raced) - self.counted) | grown)
         nothing = [0] * len(counts.columns)
         moved = counts.moved(now, {item: deltas.get(item, nothing) for item in now})
-        compared = [*now.keys() & (self.edited | self.raced | self.unsure | self.surplus.keys())]
-        rows = counts_of_rows(connection, tables, compared)
+        compared = now.keys() & (self.edited | self.raced | self.unsure | self.surplus.keys())
+        rows = {item: differences(moved[item], self.surplus[item]) for item in self._settled(now)}
+        rows |= counts_of_rows(connection, tables, [*compared - rows.keys()])
         steps = {}
         for item, stored in now.items():
             numbers = [n or 0 for n in stored]
@@ -83,6 +85,15 @@ class Moves:
         moves = {item: differences(row, now[item]) for item, row in (after | changes).items()}
         counts.add(connection, moves)
         return moves
+
+    def _settled(self, now: Numbers) -> list[Id]:
+        """Return the items whose rows follow from their surplus, and so need no second count."""
+        doubtful = self.raced | self.inexact | self.unsure | self.replaced
+        return [
+            item
+            for item in (now.keys() & self.surplus.keys()) - doubtful
+            if now[item] == self.before[item] and min(self.surplus[item]) >= 0
+        ]
 
     def _moved(
         self, item: Id, now: list[int], moved: Sequence[int], rows: Any, is_final: bool

@@ -37,6 +37,7 @@ from fencepost.likes.following.statements import UNKNOWN, Write, is_incomplete, 
 from fencepost.likes.sql.checks.audit import likes_by_kind
 from fencepost.likes.sql.mapping.counts import Counts
 from fencepost.likes.sql.mapping.ids import equals, has_value, ids_in, longest_list, rows_in
+from fencepost.likes.sql.writing.removals import Rows, lock_beside_edits
 from fencepost.likes.sql.writing.rows import call_hook
 from fencepost.likes.store import Id
 from fencepost.sql.connections import events
@@ -189,6 +190,8 @@ class _Work:
         if counts:
             now = counts.read(self._connection, stored, lock=False)
             entry.raced = {item for item in now if now[item] != stored[item]}
+            if write.context.cursor.rowcount != len(entry.added) + len(entry.removed):
+                entry.inexact = items
 
     def _read_counts(self, entry: Entry, counts: Counts, items: set[Id]) -> dict[Id, Any]:
         """Return the counts of items without a lock. The first read of each notes its surplus."""
@@ -224,16 +227,16 @@ class _Work:
             entry.changed.add(None)
             return
         direct = {key: set(each) - {None} for key, each in zip(keys, values, strict=True)}
-        reached = self._follower.cascades.follow(self._connection, direct)
         own_items = self._items(v for key in self._follower.items for v in direct.get(key, ()))
         own_users = set() if user is None else direct.get(user, set())
+        if tables.dialect.name == "postgresql" and not autocommits(self._connection):
+            lock = partial(self._lock_items_of, direct, own_items, own_users)
+            lock_beside_edits(self._connection, lock)
+        reached = self._follower.cascades.follow(self._connection, direct)
         items = own_items | reached[tables.item]
         users = set() if user is None else own_users | reached[user]
         if users:  # The hook may read each item that it is given.
             self._account.catch_up()
-        if tables.dialect.name == "postgresql":
-            # This waits for open inserts of likes, whose commit needs the weaker lock below.
-            self._existing(tables.item, own_items)
         # A flush locks items before it checks their users. The same order avoids a deadlock.
         self._lock(entry, items | {like[0] for like in self._likes_of(users, lock=False)})
         self._existing(user, users)
@@ -259,6 +262,21 @@ class _Work:
         entry.replaced |= gone
         if gone:  # An import may insert them again.
             self._account.postponed.append(partial(self._remove_missing, entry, gone))
+
+    def _lock_items_of(
+        self, direct: dict[sa.Column[Any], set[Any]], own_items: set[Id], own_users: set[Any]
+    ) -> list[Rows]:
+        """Lock the items of a deletion, and return the other rows that it needs."""
+        tables, connection, user = self._tables, self._connection, self._follower.user
+        reached = self._follower.cascades.follow(connection, direct)
+        users = set() if user is None else own_users | reached[user]
+        self._existing(tables.item, own_items)  # This waits for open inserts of likes.
+        lock_items(connection, tables, {like[0] for like in self._likes_of(users)})
+        return [
+            (tables.like_item, own_items | reached[tables.item], tables.is_like),
+            (user, users, sa.true()),
+            (tables.like_user, as_ids(users, tables.user_ids.kind), tables.is_like),
+        ]
 
     def _remove_missing(self, entry: Entry, items: set[Id]) -> None:
         if not entry.step.is_undone:

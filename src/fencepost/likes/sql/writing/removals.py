@@ -2,28 +2,64 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from sqlalchemy import Column, Connection, and_, delete, exists, or_, select, update
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from fencepost._core.iterables import batches
 from fencepost.likes.sql.mapping.counts import may_hide_rows
-from fencepost.likes.sql.mapping.ids import equals, ids_in
+from fencepost.likes.sql.mapping.ids import equals, ids_in, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.writing.rows import call_hook
 from fencepost.likes.store import Id
-from fencepost.sql import controls, dialects
+from fencepost.sql import controls, dialects, failures
 from fencepost.sql.user_code import allowance
+
+type Rows = tuple[Any, Collection[Any], Any]
+"""A column, its values, and a further condition."""
+_ALL_ROWS: Final = 2**31 - 1  # PostgreSQL also locks the rows that an OFFSET skips.
+
+
+def lock_beside_edits(connection: Connection, lock_items: Callable[[], list[Rows]]) -> None:
+    """On PostgreSQL, lock items and then the rows that ``lock_items`` returns.
+
+    An open edit has its like rows and will need their items. A flush, or a view that locks its item,
+    takes them in the opposite order. Either fixed order would deadlock with one of the two. If a row
+    is locked, this therefore releases the items, waits for the row, and starts again.
+    """
+    waits: list[Callable[[], object]] = []
+
+    def lock() -> None:
+        for column, values, condition in lock_items():
+            query = select(column).where(condition).offset(_ALL_ROWS)
+            run = partial(rows_in, connection, column=column, values=[*values], exact=False)
+            waits.append(partial(run, query.with_for_update()))
+            run(query.with_for_update(nowait=True))
+            waits.clear()
+
+    while error := controls.attempt(connection, lock):
+        if isinstance(error, DBAPIError) and failures.is_denied(error):
+            return  # The role may be allowed to delete these rows, but not to lock them.
+        if not (waits and isinstance(error, DBAPIError) and failures.is_locked(error)):
+            raise error
+        if error := controls.attempt(connection, waits.pop(), keep=False):
+            raise error
 
 
 def remove_item(connection: Connection, tables: LikeTables, item: Id) -> int:
     """Delete an item and its likes. Return the number of likes deleted."""
     this_item = equals(connection, tables.item, item)
-    # Lock the item before its likes, as a flush does, so that the two cannot deadlock.
-    connection.execute(select(tables.item).where(this_item).with_for_update()).all()
+
+    def lock_item() -> list[Rows]:
+        connection.execute(select(tables.item).where(this_item).with_for_update()).all()
+        return [(tables.like_item, [item], tables.is_like)]
+
+    if tables.dialect.name == "postgresql":
+        lock_beside_edits(connection, lock_item)
+    lock_item()  # A flush also locks the item before its likes, so the two cannot deadlock.
     of_item = equals(connection, tables.like_item, item)
     likes = select(*tables.identity[1:]).where(of_item, tables.is_like).with_for_update()
     rows = connection.execute(likes) if tables.on_flush else ()
