@@ -6,6 +6,7 @@ import gc
 import weakref
 from contextvars import Context
 
+import anyio
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
@@ -163,3 +164,34 @@ async def test_session_of_a_running_task_keeps_no_notes(cache, sessions):
     await asyncio.to_thread(Context().run, cache.invalidate, *range(300))
     Context().run(cache.invalidate, *range(300))
     assert not notes.since(EVERYTHING)
+
+
+@pytest.mark.parametrize("committer", ["another request", "same request", "child task"])
+async def test_request_is_not_repeated_by_the_commit_of_another(cache, sessions, committer):
+    own, other = sessions(), sessions()
+
+    async def write_and_commit():
+        await anyio.to_thread.run_sync(other.execute, CHANGE)
+        has_written.set()
+        await has_invalidated.wait()
+        await anyio.to_thread.run_sync(other.commit)
+
+    async def invalidate():
+        await has_written.wait()
+        await anyio.to_thread.run_sync(own.begin)
+        invalidate_and_reload(cache, "lamp")
+        has_invalidated.set()
+
+    async def request():
+        if committer != "another request":
+            await anyio.to_thread.run_sync(int)
+        if committer == "same request":
+            await asyncio.gather(write_and_commit(), invalidate())
+        else:
+            child = asyncio.create_task(write_and_commit())
+            await invalidate()
+            await child
+
+    has_written, has_invalidated = asyncio.Event(), asyncio.Event()
+    await asyncio.create_task(request(), context=Context())
+    assert (cache.peek("lamp") is not None) == (committer == "another request")

@@ -22,7 +22,8 @@ from typing import Any, Final
 from fencepost._core import undocumented
 
 _MAX_RECENT: Final = 16
-_numbers: Final = itertools.count()
+_numbers: Final = itertools.count(1)
+_request: Final = ContextVar("fencepost_request", default=0)
 
 
 class Runner:
@@ -30,14 +31,17 @@ class Runner:
 
     Attributes:
         number: Identifies it without keeping it alive.
+        request: The number of the first task that has called AnyIO's threads, among itself and the
+            tasks that it descends from, or 0. All parts of a FastAPI request have the same.
         recent: The last SQLAlchemy transactions that it has used.
         checks: The watches of its open blocks that check their reads.
     """
 
-    __slots__ = ("__weakref__", "checks", "number", "recent")
+    __slots__ = ("__weakref__", "checks", "number", "recent", "request")
 
     def __init__(self) -> None:
         self.number = next(_numbers)
+        self.request = _request.get()
         self.recent: deque[weakref.ref[Any]] = deque(maxlen=_MAX_RECENT)
         self.checks: set[weakref.ref[Any]] = set()
 
@@ -106,6 +110,9 @@ def _wrap_run_sync() -> None:
         if not asyncio._get_running_loop():  # noqa: SLF001 - Trio's tasks all share one thread.
             return await run_sync(func, *args, **options)
         caller, watches = runner(), watching.get()
+        if not caller.request:
+            caller.request = caller.number
+            _request.set(caller.number)
 
         def work() -> Any:
             nonlocal watches

@@ -17,8 +17,8 @@ from fencepost._core.aio import running_loop
 from fencepost._core.forks import PerProcess
 from fencepost._transactions.base import Transaction, tick
 
-MAX_BEFORE_A_WRITE: Final = 1_000_000
-"""The invalidations that a transaction keeps while it has only read. A script may never end it."""
+MAX_BEFORE_A_WRITE: Final = 100_000
+"""The notes that are kept for a transaction that has only read. It may never end."""
 _TRIM_EVERY: Final = 256
 
 

@@ -39,7 +39,7 @@ from fencepost._core.port import Port, run_sync
 from fencepost._core.runners import runner
 from fencepost._transactions import Step, Transaction, around, leave_notes, run_on
 from fencepost._transactions.base import tick
-from fencepost._transactions.notes import MAX_BEFORE_A_WRITE, notes
+from fencepost._transactions.notes import notes
 from fencepost.cache.engine.base import CacheBase, Clear, Tag, Target, Targets, keys_in, tags_in
 from fencepost.cache.engine.removals import Removals
 from fencepost.cache.protocol import write
@@ -47,6 +47,8 @@ from fencepost.cache.protocol.context import new_token
 from fencepost.cache.scope import KeyScope, entry_key
 from fencepost.errors import FencepostError
 
+MAX_BEFORE_A_WRITE: Final = 1_000_000
+"""The entries that a transaction keeps while it has only read. A script may never end it."""
 _Caller: TypeAlias = tuple[int, asyncio.AbstractEventLoop | None]
 _with_notes: Final[weakref.WeakSet[Removals[Any]]] = weakref.WeakSet()
 pending: Final[set[weakref.ref[_Waiting]]] = set()
@@ -71,12 +73,19 @@ def after(
 def after_passed(
     own: Sequence[Transaction], cache: Removals[Any], entries: Targets, *, hard: bool
 ) -> None:
-    """Invalidate entries at the end of each passed transaction that writes, other than ``own``."""
-    cache, caller = _original(cache), (runner().number, running_loop())
+    """Invalidate entries at the end of each passed transaction that writes, other than ``own``.
+
+    A request that has used a transaction of its own leaves those of other requests alone, because
+    their repeat could remove a value that it sets next.
+    """
+    task, loop = runner(), running_loop()
+    cache, caller = _original(cache), (task.number, loop)
+    request = (task.request or (task.number if own and loop else 0)) if task.recent else 0
     skipped = (*map(weakref.ref, own),)  # An idle session can keep a note for long.
 
     def add(transaction: Transaction, key: tuple[object, Target, bool, int]) -> None:
-        if weakref.ref(transaction) not in skipped:
+        is_foreign = request and transaction.is_of_another_request(request)
+        if not (is_foreign or weakref.ref(transaction) in skipped):
             transaction.attached(_IfPassed).add(cache, {key[1]: None}, hard, [], caller)
 
     _with_notes.add(cache)
