@@ -37,12 +37,9 @@ def ignore(column):
 
 
 def leave_one_too_many(statement, parameters):
-    if isinstance(parameters, list):
-        return statement, [leave_one_too_many(statement, each)[1] for each in parameters]
-    if not is_own.get():
-        return statement, parameters
-    default, change, item = parameters
-    return statement, (default, change + 1, item)
+    if is_own.get():
+        statement = statement.replace("like_count=(", "like_count=(1 + ")
+    return statement, parameters
 
 
 BUGS = {
