@@ -51,9 +51,12 @@ def test_wheel_has_the_version_that_the_package_reports(wheel):
 
 IMPORT_ALL = """
 import importlib, pkgutil, django, django.conf, fencepost
-# Django defines models only in a configured project.
+# Django defines models and tasks only in a configured project.
 apps = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")]
-django.conf.settings.configure(INSTALLED_APPS=[*apps, "fencepost.integrations.django.dashboard"])
+django.conf.settings.configure(
+    INSTALLED_APPS=[*apps, "fencepost.integrations.django.dashboard"],
+    TASKS={"default": {"BACKEND": "fencepost.integrations.django.tasks.FencepostBackend"}},
+)
 django.setup()
 names = [found.name for found in pkgutil.walk_packages(fencepost.__path__, "fencepost.")]
 for name in names:
