@@ -87,7 +87,7 @@ async def start(work):
 
 async def refresh_after_request(cache):
     load, go = held_loader()
-    await cache.get("k", lambda: 1)
+    await cache.refresh("k", lambda: 1)
     await cache.invalidate("k", hard=False)
     async with request():
         assert await cache.get("k", load) == 1
