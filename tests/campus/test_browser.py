@@ -268,7 +268,7 @@ def test_error_notice_is_visible_after_scrolling(visit: Callable[..., Any], serv
         make(service, f"Walk {number}")
     with visit(allow_errors=True) as visitor:
         visitor.sign_in("ada")
-        visitor.page.context.clear_cookies()
+        visitor.page.locator(".card [name=csrf]").last.evaluate("field => field.value = 'expired'")
         visitor.page.locator(".heart").last.click()
         expect(visitor.page.locator("#notice .warning")).to_contain_text("The form has expired")
         expect(visitor.page.locator("#notice .warning")).to_be_in_viewport()

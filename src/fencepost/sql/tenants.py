@@ -114,7 +114,9 @@ class TenantKey:
         query = sa.select(keys.result, *self._caller).where(keys.key == self._key)
         result, *caller = self._connection.execute(query).first() or [None] * 4
         query = sa.select(claims.key, claims.result, claims.at == keys.at, claims.at >= keys.at)
-        query = query.join_from(self._table, claims.key.table, _is_claim(claims.key, self._prefix))
+        query = query.join_from(
+            self._table, claims.key.table, claims.key.between(*_bounds(self._prefix))
+        )
         rows: Sequence[Any] = self._connection.execute(
             query.where(keys.key == self._key).order_by(claims.at)
         ).all()
@@ -177,9 +179,11 @@ def has_claim_since(table: sa.Table, time: Any) -> sa.Exists:
     """Return the condition that a plain key must stay, because a tenant has claimed it since a time."""
     claims = table.alias("claims").c
     digest = "encode(sha256(convert_to(fencepost_done.key, 'UTF8')), 'hex')"
-    prefix = sa.literal_column(f"('{_CLAIM}' || {digest} || ':')", sa.Text)
-    return sa.exists().where(_is_claim(claims.key, prefix), claims.at >= time)
+    low, high = (f"('{_CLAIM}' || {digest} || '{end}')" for end in _bounds(":"))
+    is_claim = claims.key.between(sa.literal_column(low), sa.literal_column(high))
+    return sa.exists().where(is_claim, claims.at >= time)
 
 
-def _is_claim(key: sa.ColumnElement[str], prefix: Any) -> sa.ColumnElement[bool]:
-    return key.between(prefix + "0", prefix + "2")
+def _bounds(prefix: str) -> tuple[str, str]:
+    """Return the two texts between which the claims with a prefix sort."""
+    return prefix + "0", prefix + "2"
