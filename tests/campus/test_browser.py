@@ -410,8 +410,7 @@ def test_my_likes_lists_and_paginates(visit: Callable[..., Any], service: Serve)
         visitor.wait_for_like(items[0], False, "0")  # The card stays, so a mistake can be undone.
         page.reload()
         expect(visitor.like_button(items[-1])).to_have_attribute("aria-pressed", "true")
-        page.get_by_text("Load more").click()
-        expect(page.locator(".card")).to_have_count(12)
+        expect(page.locator(".card")).to_have_count(12)  # The reload keeps the reader's place.
 
 
 def make_upcoming(service: Serve, capacity: int = 9) -> int:

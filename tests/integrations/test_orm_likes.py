@@ -261,7 +261,8 @@ def test_like_that_is_flushed_just_after_the_commit_does_not_count(site, monkeyp
 def test_commit_succeeds_while_redis_is_down(site):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        with Client.from_url(f"redis://127.0.0.1:{closed.getsockname()[1]}", timeout=0.1) as down:
+        down = Client.from_url(f"redis://127.0.0.1:{closed.getsockname()[1]}", timeout=0.1)
+        with down.lifespan():
             down.likes("posts", store=site.store, options=OPTIONS)
             delete_user(site)
     assert site.session.get(site.Post, 2).count == 1
