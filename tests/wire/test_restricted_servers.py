@@ -170,7 +170,7 @@ def test_serve_and_flush_commands(url, tmp_path):
         )
         until_sync(healthy)
         admin = stack.enter_context(Client.from_url(url, timeout=LONG))
-        http.put("/api/activities/1/likes/newcomer").raise_for_status()
+        http.put("/api/activities/1/likes/newcomer?durability=behind").raise_for_status()
         assert admin.command("KEYS", "*:likes:*}:Q")
         start("likes", "flush")
         until_sync(lambda: not admin.command("KEYS", "*:likes:*}:Q"))
