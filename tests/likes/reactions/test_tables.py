@@ -142,12 +142,12 @@ def test_reuse_of_withdrawn_rows_spares_duplicates_and_other_stores(make_site, d
     assert site.rows(topic == 2) == {(1, 6, 0)}
 
 
-def test_odd_rows_are_counted_repaired_and_removed(make_site, database_url, caplog):
+def test_odd_rows_are_counted_repaired_and_removed(make_site, database_url):
     site = make_site(database_url, key="")
     site.insert((1, 7, 1), (1, 7, 1), (1, 7, -1), (1, None, -1), (1, 8, None), (2, 7, 1))
     votes = site.open(site.store(**site.vote_columns))
-    votes.check()
-    assert "call repair()" in caplog.text
+    with pytest.raises(Refused, match=r"Call repair\(\)"):
+        votes.check()
     votes.preload([1, 2])
     assert votes.status(1, 7) == ReactionStatus({1: 1, -1: 2}, {1, -1})
     votes.repair()
