@@ -33,6 +33,7 @@ async def test_every_link_and_header_stays_under_the_prefix(settings):
             response = await api.get(url := pending.pop())
             assert response.is_success or "missing" in url, url
             text = response.text if "html" in response.headers.get("content-type", "") else ""
+            text = text.replace('data-root="/a/b"', "")  # The prefix itself is no link.
             for name, link in re.findall(r'([\w-]+)="(/[^"]*)"', text):
                 assert link.startswith("/a/b/"), (url, link)
                 kind = re.sub(r"\d+", "", link)
