@@ -132,7 +132,7 @@ def test_only_an_excess_is_advised_to_be_erased(make_site, caplog):
     likes = open_cache(site)
     advice = {each.item: each.explanation for each in likes.audit().differences}
     assert ["erase=True" in advice[post] for post in (1, 2, 3)] == [True, False, False]
-    for total, call in (500, "call repair(erase=True)"), (0, "call repair()"):
+    for total, call in (500, "call repair(erase=True)"), (1, "call repair()"):
         site.sql(site.posts.update().values(total=total))
         caplog.clear()
         likes.check()
