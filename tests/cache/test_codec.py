@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost._core.serialization.codec import Codec, Undecodable
+from fencepost._serialization.codec import Codec, Undecodable
 from fencepost.cache.format import Unreadable, decode
 from fencepost.errors import Refused
 from support.worlds.cache import packed

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost import AsyncClient, Client
-from fencepost._core.serialization.call_keys import encode_exactly, printer
+from fencepost._serialization.call_keys import encode_exactly, printer
 from fencepost.cache.functions.keys import FunctionKeys
 from fencepost.errors import Refused
 from support.adapters.cache import CacheAdapter

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from fencepost._core.serialization.codec import Codec
+from fencepost._serialization.codec import Codec
 from fencepost.cache.format import Header, Unreadable, decode, encode
 from fencepost.cache.protocol.lookup import CachedHeader, Result
 from support.worlds.cache import packed

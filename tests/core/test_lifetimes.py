@@ -11,7 +11,7 @@ from typing import Annotated
 import pytest
 
 from fencepost import AsyncClient, Client, Unavailable
-from fencepost._core.serialization.hints import deferred_hints, lazy_signature
+from fencepost._serialization.hints import deferred_hints, lazy_signature
 from fencepost.cache import NearOptions
 from fencepost.cache.engine.local_state import RecentFailures
 from fencepost.jobs import outbox

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from fencepost import Refused
-from fencepost._core.serialization.codec import Codec, Undecodable
+from fencepost._serialization.codec import Codec, Undecodable
 from fencepost.cache import format as entry_format
 from fencepost.jobs.cron.expression import Cron
 from fencepost.jobs.encoding import record

@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlmodel import Field, Relationship, SQLModel
 
 from fencepost import AsyncClient, Refused
-from fencepost._core.serialization import declared_rows, partial_rows
+from fencepost._serialization.rows import declared_rows, partial_rows
 from fencepost.cache import Codec
 from fencepost.cache.protocol import write
 

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm.attributes import set_committed_value
 
 from fencepost import Refused
-from fencepost._core.serialization import detached_rows
+from fencepost._serialization.rows import detached_rows
 from fencepost.cache import Codec
 
 pytestmark = pytest.mark.anyio

@@ -5,7 +5,7 @@ import sys
 
 import sqlalchemy as sa
 
-from fencepost.sql.connections import events
+from fencepost._libraries.sqlalchemy import events
 from support import preloaded
 
 SITE = """

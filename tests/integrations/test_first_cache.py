@@ -14,7 +14,7 @@ import gc, json, sys
 import sqlalchemy as sa
 from sqlalchemy import orm
 from fencepost import Client
-from fencepost._core import undocumented
+from fencepost._libraries.sqlalchemy import undocumented
 
 url, namespace, database, kind = sys.argv[1:]
 if kind == "control":

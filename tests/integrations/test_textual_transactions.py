@@ -47,7 +47,7 @@ def test_cache_agrees_with_the_outcome(client, database_url, kind, end, price):
 
 def test_control_that_overlooks_the_text(client, postgres_url, monkeypatch):
     monkeypatch.setattr(adapter, "boundary_of", lambda _: None)
-    monkeypatch.setattr(adapter.undocumented, "has_transaction", lambda _: False)
+    monkeypatch.setattr(adapter.drivers, "has_transaction", lambda _: False)
     with create_shop(postgres_url).connect() as user:
         assert prices_after(user, client.cache("prices"), "ROLLBACK")[0] == 59
 

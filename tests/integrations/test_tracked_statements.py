@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, aliased, mapped_column, relationship
 
 from fencepost import AsyncClient
-from fencepost._core import undocumented
+from fencepost._libraries.sqlalchemy import undocumented
 from fencepost.likes import AsyncSqlLikes
 from fencepost.likes.following.followers import Follower
 from integrations.own_view import OPTIONS, POSTS, Site, shown

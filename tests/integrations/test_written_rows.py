@@ -25,7 +25,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Field, SQLModel
 
 from fencepost import AsyncClient
-from fencepost._core.serialization import partial_rows
+from fencepost._serialization.rows import partial_rows
 from fencepost.cache import Codec, Loaded
 from fencepost.cache.protocol import write
 

@@ -51,4 +51,4 @@ def test_only_one_module_evaluates_annotations():
         for path, source in sources.items()
         if any(word in source for word in words) and annotation_reads(source)
     }
-    assert found == {"_core/serialization/hints.py"}, "use lazy_signature() or resolve_hints()"
+    assert found == {"_serialization/hints.py"}, "use lazy_signature() or resolve_hints()"

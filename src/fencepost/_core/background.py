@@ -20,9 +20,10 @@ from collections.abc import Awaitable, Callable
 from typing import Final, Self
 
 from fencepost._core import forks, uwsgi
-from fencepost._core.aio import clock, new_task
+from fencepost._core.aio import clock
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.text import printable
+from fencepost._libraries.asyncio import new_task
 from fencepost.errors import FencepostError, Unavailable
 from fencepost.observe import LogLimit, log
 

@@ -11,10 +11,10 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from fencepost._core.aio import detach
 from fencepost._core.outage import with_fallback
 from fencepost._core.port import Cancelled, Port
 from fencepost._core.sync import Thread
+from fencepost._libraries.asyncio import detach
 from fencepost.errors import FencepostError
 
 _RELEASE_WAIT: Final = 0.1

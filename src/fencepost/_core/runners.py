@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, Final
 
-from fencepost._core import undocumented
+from fencepost._libraries import anyio
 
 _MAX_RECENT: Final = 16
 _numbers: Final = itertools.count(1)
@@ -61,7 +61,7 @@ def runner() -> Runner:
     thread, known = threading.get_ident(), _of_thread.get(None)
     if known is None or known[0] != thread:
         # The call in which a first request creates the client began without the wrapper.
-        task = undocumented.task_of_anyio_thread()
+        task = anyio.task_of_anyio_thread()
         _of_thread.set(known := (thread, _runner_of(task) if task else Runner()))
     return known[1]
 

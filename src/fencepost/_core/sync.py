@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fencepost._core import forks, uwsgi
 from fencepost._core.aio import clock, token
-from fencepost._core.django import undocumented
-from fencepost._core.django.connections import close_connections, django_connections
 from fencepost._core.port import Cancelled, run_sync
 from fencepost._core.shutdown_limit import applying, current_cutoff
+from fencepost._libraries.django import undocumented
+from fencepost._libraries.django.connections import close_connections, django_connections
 from fencepost.errors import Refused
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from fencepost._core import validate
-from fencepost._core.root_path import parse_root_path
 from fencepost._core.typed import host_names
 from fencepost.errors import Refused
+from fencepost.operations.root_path import parse_root_path
 from fencepost.server.installation import CAMPUS_DATABASE
 
 LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "[::1]")

@@ -11,10 +11,10 @@ import click
 from click.core import ParameterSource
 
 from fencepost import Client
-from fencepost._core.root_path import parse_root_path, set_root_path
 from fencepost.cli.output import echo, log_to_stderr, printable, reported
 from fencepost.cli.params import data_option, setting
 from fencepost.cli.server import namespace_option, resolve, server_of, url_option
+from fencepost.operations.root_path import parse_root_path, set_root_path
 from fencepost.server import installation
 from fencepost.server.directory import server_folder
 

@@ -14,9 +14,9 @@ from typing import Any
 from fencepost._core import validate
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread
-from fencepost._core.django import connections
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
+from fencepost._libraries.django import connections
 from fencepost.election import protocol
 from fencepost.election.base import (
     AsyncCandidate,

@@ -16,11 +16,12 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from fencepost._core import commands
-from fencepost._core.aio import clock, new_task, token
+from fencepost._core.aio import clock, token
 from fencepost._core.backoff import Backoff
-from fencepost._core.django import connections
 from fencepost._core.keys import shorten
 from fencepost._core.services import Services, Stage
+from fencepost._libraries.asyncio import new_task
+from fencepost._libraries.django import connections
 from fencepost.election.leader import LOCK_PREFIX, Leader, decode_owner, encode_owner, leader_of
 from fencepost.election.options import ElectionOptions
 from fencepost.election.protocol import survives

@@ -14,7 +14,7 @@ from contextlib import (
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from fencepost import AsyncClient, AsyncQuorum, Client, Quorum, Refused
-from fencepost._core.serialization.hints import lazy_signature
+from fencepost._serialization.hints import lazy_signature
 from fencepost.jobs import AsyncJobs, AsyncWorker, Jobs, Worker
 
 __all__ = ["lifespan"]

@@ -18,8 +18,8 @@ from decimal import Decimal
 from typing import Any, Concatenate, Final, Protocol, overload
 from uuid import UUID
 
-from fencepost._core.serialization.dates import Standard, replaced_class
-from fencepost._core.serialization.hints import lazy_signature
+from fencepost._serialization.dates import Standard, replaced_class
+from fencepost._serialization.hints import lazy_signature
 from fencepost.local.store import Store
 
 _MISSING: Final = object()

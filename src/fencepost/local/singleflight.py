@@ -26,12 +26,12 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackTyp
 from typing import Any, Protocol
 
 from fencepost._core import forks
-from fencepost._core.django.late_connections import (
+from fencepost._core.runners import loading
+from fencepost._libraries.django.late_connections import (
     closing_after_request,
     outlived_request,
     watch_request,
 )
-from fencepost._core.runners import loading
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
 from fencepost.observe import log

@@ -21,9 +21,9 @@ from uuid import UUID
 
 from fencepost._core.layers import layers_of
 from fencepost._core.load_warnings import warn_after_load
-from fencepost._core.serialization.call_keys import KeyTemplate, function_name
-from fencepost._core.serialization.dates import Standard
-from fencepost._core.serialization.hints import resolve_hints
+from fencepost._serialization.call_keys import KeyTemplate, function_name
+from fencepost._serialization.dates import Standard
+from fencepost._serialization.hints import resolve_hints
 from fencepost.errors import Refused
 from fencepost.observe import log
 

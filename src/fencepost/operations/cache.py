@@ -18,7 +18,7 @@ from fencepost._context import ClientContext
 from fencepost._core import commands
 from fencepost._core.keys import cache_prefix, cache_remember, cache_shards, escape, escape_glob
 from fencepost._core.port import Port
-from fencepost._core.serialization.codec import Codec
+from fencepost._serialization.codec import Codec
 from fencepost.cache.arguments import DEFAULT_READ, MAX_KEY_CHARS, cache_key
 from fencepost.cache.format import MAX_VALUE_OFFSET, UNSAVED, Unreadable, decode_metadata
 from fencepost.cache.options import DEFAULT_REMEMBER as DEFAULT_REMEMBER

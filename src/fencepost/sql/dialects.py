@@ -13,8 +13,9 @@ from typing import Any, Final, NamedTuple
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 
-from fencepost._core import undocumented
 from fencepost._core.variables import setting
+from fencepost._libraries import drivers
+from fencepost._libraries.sqlalchemy import undocumented
 from fencepost.errors import Refused
 from fencepost.sql import failures, idle
 from fencepost.sql.connections.watchdog import Wait
@@ -188,7 +189,7 @@ def _begin_pg8000(connection: sa.Connection, level: str) -> Transaction:
     driver: Any = connection.connection.driver_connection
     was_autocommit = driver.autocommit
     statement = f"BEGIN ISOLATION LEVEL {level}"
-    if undocumented.pg8000_in_transaction(driver):
+    if drivers.pg8000_in_transaction(driver):
         # A pre-ping or a listener of the pool has run. ROLLBACK would undo that listener's SET.
         statement = f"COMMIT; {statement}"
     driver.autocommit = True  # Otherwise the driver sends its own BEGIN first.
@@ -199,7 +200,7 @@ def _begin_pg8000(connection: sa.Connection, level: str) -> Transaction:
         try:
             finish()
             # SQLAlchemy ends only a transaction in which it has sent a statement.
-            if not connection.invalidated and undocumented.pg8000_in_transaction(driver):
+            if not connection.invalidated and drivers.pg8000_in_transaction(driver):
                 _send_without_listeners(connection, "ROLLBACK")
         finally:
             driver.autocommit = was_autocommit

@@ -17,9 +17,10 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
-from fencepost._core import undocumented
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.sql_limits import Watched
+from fencepost._libraries import drivers
+from fencepost._libraries.sqlalchemy import undocumented
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.sql import dialects, failures
 from fencepost.sql.connections import engines
@@ -204,7 +205,7 @@ def _run_on_pg8000[T](connection: Connection, work: Work[T]) -> T:
     try:
         driver.autocommit = False
         result = work(connection)
-        if undocumented.pg8000_in_transaction(driver):
+        if drivers.pg8000_in_transaction(driver):
             connection.exec_driver_sql("COMMIT")  # The driver's commit() takes three round trips.
     except BaseException:
         dialects.try_rollback(connection.rollback)
@@ -235,13 +236,13 @@ def _needs_transaction(connection: Connection) -> bool:
         return True
     # Its pre-ping leaves a transaction open, whose snapshot may be older than the statement.
     if connection.dialect.driver == "pg8000":
-        return undocumented.pg8000_in_transaction(connection.connection.driver_connection)
+        return drivers.pg8000_in_transaction(connection.connection.driver_connection)
     if connection.dialect.driver != "asyncpg":
         return False
     # asyncpg sends a statement and its parameters separately. Outside a transaction, PgBouncer in
     # transaction mode could route them to different server connections. An application that keeps
     # prepared statements has no such pooler.
-    keeps_statements = undocumented.keeps_prepared_statements(connection.connection)
+    keeps_statements = drivers.keeps_prepared_statements(connection.connection)
     return not keeps_statements or undocumented.has_application_listeners(
         connection, "before_execute", "before_cursor_execute"
     )

@@ -15,8 +15,8 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from fencepost._core.aio import AsyncPort
-from fencepost._core.serialization.hints import lazy_signature
 from fencepost._core.sync import SyncPort
+from fencepost._serialization.hints import lazy_signature
 from fencepost.cache.engine.base import CacheBase
 from fencepost.cache.write_behind import AsyncWriteBehind, WriteBehind
 from fencepost.client import AsyncClient, Client

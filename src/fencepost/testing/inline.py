@@ -17,10 +17,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from fencepost._core.aio import AsyncPort, detach, new_task
-from fencepost._core.django import loaded, undocumented
-from fencepost._core.django.connections import django_connections
+from fencepost._core.aio import AsyncPort
 from fencepost._core.port import run_sync
+from fencepost._libraries.asyncio import detach, new_task
+from fencepost._libraries.django import loaded, undocumented
+from fencepost._libraries.django.connections import django_connections
 from fencepost.jobs import AsyncJobs, AsyncWorker, Cancel, Job, JobFailed, Jobs, Retry, Snooze
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.binding import QueueBinding

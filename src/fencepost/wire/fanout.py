@@ -18,10 +18,11 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from fencepost._core import forks, uwsgi
-from fencepost._core.aio import AsyncPort, new_task
+from fencepost._core.aio import AsyncPort
 from fencepost._core.background import BackgroundThread, FailureLog
 from fencepost._core.script import Call
 from fencepost._core.sync import SyncPort
+from fencepost._libraries.asyncio import new_task
 from fencepost.errors import ClientClosed, FencepostError, Unavailable
 from fencepost.wire.sync.server import SyncServer
 from fencepost.wire.transport import AsyncTransport

@@ -6,7 +6,7 @@ import pydantic
 import pytest
 
 from fencepost import Refused
-from fencepost._core.serialization.call_keys import printer
+from fencepost._serialization.call_keys import printer
 
 encode_argument = printer(":")
 HOST = ipaddress.ip_address("10.0.0.1")

@@ -9,8 +9,8 @@ from sqlalchemy import ForeignKey
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from fencepost import Client, Refused
-from fencepost._core.serialization import instances
-from fencepost._core.serialization.exact import ExactFormat
+from fencepost._serialization import instances
+from fencepost._serialization.exact import ExactFormat
 from fencepost.cache import Cache, Codec, Entry
 from fencepost.local import LocalCache
 

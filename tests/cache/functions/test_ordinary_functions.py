@@ -10,9 +10,9 @@ import pydantic
 import pytest
 
 from fencepost import AsyncClient, Client, Refused
-from fencepost._core.serialization.codec import Undecodable
-from fencepost._core.serialization.orm_rows import build_result_row
-from fencepost._core.serialization.values import minimum_size
+from fencepost._serialization.codec import Undecodable
+from fencepost._serialization.rows.orm_rows import build_result_row
+from fencepost._serialization.values import minimum_size
 from fencepost.cache import Codec, SourceView
 
 SECRET = "a secret of sixteen characters"

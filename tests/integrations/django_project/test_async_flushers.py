@@ -8,7 +8,7 @@ import pytest
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.db import connection, connections
 
-from fencepost._core.django import own_thread, undocumented
+from fencepost._libraries.django import own_thread, undocumented
 from fencepost.integrations.django import get_async_client
 from fencepost.integrations.django.likes import get_likes
 from fencepost.likes import LikeStore

@@ -8,7 +8,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import Error, connection, transaction
 
 from fencepost import AsyncClient
-from fencepost._core.django import connections as core_connections
+from fencepost._libraries.django import connections as core_connections
 
 DISCONNECT = "SELECT pg_terminate_backend(pg_backend_pid())"
 OPTIONS = {"ttl": 600, "retry": 0.05}

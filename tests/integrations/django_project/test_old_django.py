@@ -8,7 +8,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from fencepost._core.django.connections import close_broken
+from fencepost._libraries.django.connections import close_broken
 from fencepost.integrations import django as integration
 
 

@@ -11,7 +11,7 @@ from django import urls
 from django.utils import timezone, translation
 
 from fencepost import AsyncClient
-from fencepost._core.django import request_state
+from fencepost._libraries.django import request_state
 from support.until import until_sync
 
 GERMAN = ["Montag", "Europe/Berlin", "/shop/", "shop.urls"]

@@ -277,7 +277,7 @@ def test_connection_that_ends_before_tls_is_an_outage(answer):
 
 
 def test_control_pg8000s_message_hides_the_outage(monkeypatch):
-    monkeypatch.setattr("fencepost._core.undocumented.pg8000_ssl_reply", lambda _: None)
+    monkeypatch.setattr("fencepost._libraries.drivers.pg8000_ssl_reply", lambda _: None)
     assert failures.is_misconfigured(tls_error(b"").__cause__)
 
 

@@ -8,7 +8,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import AsyncClient, Unavailable
-from fencepost._core import sql_limits, undocumented
+from fencepost._core import sql_limits
+from fencepost._libraries.sqlalchemy import undocumented
 from fencepost.sql.connections import connecting, engines
 from fencepost.sql.transactions import transact, transact_async
 from support.servers.databases import async_url

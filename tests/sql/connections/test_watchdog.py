@@ -13,7 +13,8 @@ from types import SimpleNamespace
 import pytest
 import sqlalchemy as sa
 
-from fencepost._core import sql_limits, undocumented
+from fencepost._core import sql_limits
+from fencepost._libraries import drivers
 from fencepost.errors import Unavailable, WaitTimeout
 from fencepost.likes.loading import sweeper
 from fencepost.sql.connections import connecting, watchdog
@@ -58,7 +59,7 @@ def keepalives(descriptor):
 
 
 def descriptor_of(connection):
-    return undocumented.socket_descriptor(connection.connection.driver_connection)
+    return drivers.socket_descriptor(connection.connection.driver_connection)
 
 
 @contextlib.asynccontextmanager

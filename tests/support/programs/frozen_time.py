@@ -111,7 +111,7 @@ if first_use == "before":
     site.use("before")
 with freeze_time("2030-01-01", tick=True):
     if first_use == "control":
-        from fencepost._core.serialization.dates import Standard
+        from fencepost._serialization.dates import Standard
 
         Standard.date = date
         Standard.datetime = datetime

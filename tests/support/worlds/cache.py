@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from fencepost._core import commands
 from fencepost._core.keys import CacheKeys, cache_prefix
 from fencepost._core.port import Port
-from fencepost._core.serialization.codec import Codec
+from fencepost._serialization.codec import Codec
 from fencepost.cache import Loaded
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
 from fencepost.cache.format import Header, StoredEntry, decode, encode, revision_text

@@ -15,10 +15,11 @@ from functools import partial
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from fencepost._core.aio import clock, detach, new_task
+from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import run_sync
+from fencepost._libraries.asyncio import detach, new_task
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol.context import UNREACHABLE
 from fencepost.errors import FencepostError, LockTimeout, Overloaded, ServerError

@@ -28,7 +28,7 @@ from fencepost._core import commands
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost._core.serialization.codec import Undecodable
+from fencepost._serialization.codec import Undecodable
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.context import CacheContext, Loader
 from fencepost.cache.protocol.lease import LoadLease, RefreshState, renewing

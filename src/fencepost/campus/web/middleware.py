@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.requests import ClientDisconnect, Request
 
-from fencepost._core.root_path import set_root_path
 from fencepost.campus.api.operations import JSON_TYPE
 from fencepost.campus.problems import Problem, to_problem
 from fencepost.campus.web.paths import route_path
 from fencepost.campus.web.render import is_current_static_url, problem_response
+from fencepost.operations.root_path import set_root_path
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable

@@ -8,8 +8,8 @@ separately.
 Django loads ``apps``, ``checks``, ``cache``, ``models``, ``fields`` and ``management``. A worker's
 children run ``worker_child``. ``orm`` describes like models, ``receivers`` follows their writes,
 and ``db`` follows connections. ``clients`` and ``locations`` read the settings. ``outages``,
-``translation`` and ``errors`` handle server failures, and ``undocumented`` holds Django's private
-attributes. ``like_signals`` is the path of ``LikeQuerySet`` in migrations and pickles.
+``translation`` and ``errors`` handle server failures. ``like_signals`` is the path of ``LikeQuerySet``
+in migrations and pickles.
 """
 
 from typing import TYPE_CHECKING

@@ -18,9 +18,9 @@ from django.db import DEFAULT_DB_ALIAS, Error, IntegrityError, connections, tran
 from django.utils import timezone
 
 from fencepost import _lazy
-from fencepost._core.django import undocumented
 from fencepost._core.fenced import Fenced
 from fencepost._core.text import brief
+from fencepost._libraries.django import undocumented
 from fencepost.errors import Refused
 from fencepost.integrations.django.clients import guarded_databases
 

@@ -14,8 +14,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.msgpack import Ext
 
-from fencepost._core.serialization.dates import Standard
-from fencepost._core.serialization.hints import field_names
+from fencepost._serialization.dates import Standard
+from fencepost._serialization.hints import field_names
 from fencepost.jobs.encoding.record import collect_zones, to_plain
 
 DIGEST_SIZE: Final = 16
@@ -97,7 +97,7 @@ def _canonical_object(value: Any) -> bytes:
 
 
 def _canonical_node(node: Any) -> bytes:
-    """Encode a node of the exact format, which ``_core/serialization/exact.py`` describes."""
+    """Encode a node of the exact format, which ``_serialization/exact.py`` describes."""
     if type(node) is not list:
         return _encode_sorted(node)
     parts = list(map(_canonical_node, node))

@@ -32,8 +32,8 @@ from typing import Any, Final
 from fencepost._core import forks
 from fencepost._core.aio import call_in_worker, clock, running_loop
 from fencepost._core.background import BackgroundThread
-from fencepost._core.django.connections import close_connections
 from fencepost._core.services import Service, Stage, of_process
+from fencepost._libraries.django.connections import close_connections
 from fencepost.jobs.job import current_job
 from fencepost.jobs.logs.log import attempt_log
 

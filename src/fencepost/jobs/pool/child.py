@@ -26,8 +26,9 @@ from typing import Any, Final
 import msgspec
 
 from fencepost._core import platforms
-from fencepost._core.aio import clock, new_task
+from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread
+from fencepost._libraries.asyncio import new_task
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.encoding.record import Unreadable, parse_header, unpack
 from fencepost.jobs.job import Job

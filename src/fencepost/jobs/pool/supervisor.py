@@ -19,9 +19,10 @@ from typing import Any, Final, Protocol, Self
 import msgspec
 
 from fencepost._core import platforms
-from fencepost._core.aio import clock, new_task
+from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost._core.backoff import Backoff
+from fencepost._libraries.asyncio import new_task
 from fencepost.jobs.encoding.record import Body
 from fencepost.jobs.job import Job
 from fencepost.jobs.logs.log import ThrottledLog, log

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from fencepost._core.django import undocumented
+from fencepost._libraries.django import undocumented
 from fencepost.jobs.job import Cancel, Snooze
 
 _REDIS: Final = "django.core.cache.backends.redis"

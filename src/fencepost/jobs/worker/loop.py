@@ -14,9 +14,10 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from fencepost._core.aio import clock, new_task
+from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost._core.script import Call
+from fencepost._libraries.asyncio import new_task
 from fencepost.errors import ClientClosed, FencepostError, Overloaded, Refused
 from fencepost.jobs import holding, protocol
 from fencepost.jobs.base import QueueBase

@@ -5,9 +5,9 @@ names the changes that a server has lost. ``source`` shares reads of SQL, and ``
 flushers.
 
 ``reader`` answers statuses, from SQL if the cache cannot. ``writer`` applies changes, and ``lists``
-lists likers. On an event loop, ``batching`` merges concurrent calls. ``transactions`` keeps a call
-from waiting for its caller's own transaction. ``durability`` decides when a like must be committed,
-if the program has not chosen.
+lists likers. On an event loop, ``batching`` merges concurrent calls with ``tick_batch``.
+``transactions`` keeps a call from waiting for its caller's own transaction. ``durability`` decides when
+a like must be committed, if the program has not chosen.
 
 ``maintenance`` invalidates, deletes and audits, and updates Redis after the application's own
 deletions.

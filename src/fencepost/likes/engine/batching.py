@@ -13,8 +13,8 @@ from fencepost._context import ClientContext
 from fencepost._core import keys
 from fencepost._core.port import Port
 from fencepost._core.sampling import Sampler
-from fencepost._core.tick_batch import TickBatcher
 from fencepost.journal.protocol import ShardEpoch
+from fencepost.likes.engine.tick_batch import TickBatcher
 from fencepost.likes.protocol.cached import Item, PageKeys, Route, Values, read_merged, read_split
 from fencepost.likes.protocol.shard import Shard, Shards
 from fencepost.likes.protocol.state import WantedStates, send_changes

@@ -14,8 +14,8 @@ from typing import Any, Final
 import sqlalchemy as sa
 from sqlalchemy.sql import operators, visitors
 
-from fencepost._core import undocumented
 from fencepost._core.iterables import grouped
+from fencepost._libraries.sqlalchemy import undocumented
 from fencepost._transactions.sqlalchemy import of_connection
 from fencepost.likes.sql.mapping.ids import rows_in
 from fencepost.sql.dialects import is_mysql

@@ -18,6 +18,7 @@ import sqlalchemy as sa
 
 from fencepost._core import sql_limits
 from fencepost._core.iterables import batches
+from fencepost._libraries.sqlalchemy import events
 from fencepost._transactions.sqlalchemy import autocommits
 from fencepost.likes.following.followers import (
     Account,
@@ -40,7 +41,6 @@ from fencepost.likes.sql.mapping.ids import equals, has_value, ids_in, longest_l
 from fencepost.likes.sql.writing.removals import Rows, lock_beside_edits
 from fencepost.likes.sql.writing.rows import call_hook
 from fencepost.likes.store import Id
-from fencepost.sql.connections import events
 from fencepost.sql.dialects import is_mysql
 
 _MAX_PROBES: Final = 10_000  # Beyond this many pairs, counting all likes of the items is cheaper.

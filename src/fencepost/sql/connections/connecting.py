@@ -26,8 +26,9 @@ from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from fencepost._core import sql_limits, uwsgi
-from fencepost._core.aio import new_task
-from fencepost.sql.connections import events, watchdog
+from fencepost._libraries.asyncio import new_task
+from fencepost._libraries.sqlalchemy import events
+from fencepost.sql.connections import watchdog
 from fencepost.sql.connections.watchdog import Wait
 from fencepost.sql.types import MYSQL
 

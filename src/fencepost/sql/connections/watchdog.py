@@ -32,10 +32,11 @@ from time import monotonic
 from typing import Any, Final, Self
 from weakref import WeakSet
 
-from fencepost._core import forks, platforms, sql_limits, undocumented
+from fencepost._core import forks, platforms, sql_limits
 from fencepost._core.aio import call_function
 from fencepost._core.background import BackgroundThread
 from fencepost._core.services import Service, Stage, of_process
+from fencepost._libraries import drivers
 from fencepost.errors import Unavailable
 
 DEAD_AFTER = 15.0
@@ -283,7 +284,7 @@ class BorrowedSocket:
     def __init__(self, connection: Any) -> None:
         adapter = getattr(connection, "dbapi_connection", connection)
         driver = getattr(adapter, "driver_connection", adapter)
-        self._socket = _duplicate(undocumented.socket_descriptor(driver))
+        self._socket = _duplicate(drivers.socket_descriptor(driver))
         self._original: dict[tuple[int, int], int] = {}
         self._delivered = 0
         self._progressed_at = monotonic()
@@ -307,7 +308,7 @@ class BorrowedSocket:
         with socket.socket(self._socket.family) as new:
             is_tuned = any(get(*option) != new.getsockopt(*option) for option in timing)
         # Every driver but asyncpg enables keepalives, unless the application disables them.
-        is_disabled = not get(*_KEEPALIVE) and not undocumented.asyncpg_address(driver)
+        is_disabled = not get(*_KEEPALIVE) and not drivers.asyncpg_address(driver)
         if (is_tuned or is_disabled) and driver not in tuned_by_fencepost:
             return
         for key, value in {_KEEPALIVE: 1, **timing}.items():

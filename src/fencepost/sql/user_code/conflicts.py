@@ -17,8 +17,8 @@ from sqlalchemy import Connection, Dialect, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError, OperationalError
 
-from fencepost._core import undocumented
 from fencepost._core.iterables import causes
+from fencepost._libraries.sqlalchemy import undocumented
 from fencepost.sql import failures
 
 _NOWAIT: Final = re.compile(r"(?i)\bnowait\b")

@@ -7,7 +7,7 @@ from typing import cast
 
 from django.db import connections
 
-from fencepost._core.django.undocumented import in_atomic_block
+from fencepost._libraries.django.undocumented import in_atomic_block
 from fencepost.integrations.django.clients import project_settings
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.outbox import protocol, store

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fencepost._core.serialization.hints import lazy_signature, resolve_hints
+from fencepost._serialization.hints import lazy_signature, resolve_hints
 from fencepost.errors import Refused
 from fencepost.testing.explorer.engine import Engine
 from fencepost.testing.explorer.graph import Graph

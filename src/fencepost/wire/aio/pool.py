@@ -16,7 +16,7 @@ from time import monotonic
 from typing import Any, Final
 
 from fencepost._core import forks
-from fencepost._core.aio import new_task
+from fencepost._libraries.asyncio import new_task
 from fencepost.errors import OutcomeUnknown, Overloaded, Unavailable
 from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp

@@ -15,8 +15,9 @@ from contextvars import Context
 from time import monotonic, time
 from typing import Any, Final
 
-from fencepost._core.aio import clock, new_task
+from fencepost._core.aio import clock
 from fencepost._core.script import Call
+from fencepost._libraries.asyncio import new_task
 from fencepost.errors import ClientClosed, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
 from fencepost.wire.address import Address, Endpoint, discovered_primary, is_ready

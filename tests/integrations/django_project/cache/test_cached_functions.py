@@ -16,7 +16,7 @@ from django.test import override_settings
 from django.utils import timezone, translation
 
 from fencepost import AsyncClient, Client
-from fencepost._core.django import tenants, undocumented
+from fencepost._libraries.django import tenants, undocumented
 from fencepost.cache import decorator
 from support.until import until, until_sync
 

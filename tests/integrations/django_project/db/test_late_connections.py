@@ -14,7 +14,7 @@ from django.db import DatabaseError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from fencepost import AsyncClient, WaitTimeout
-from fencepost._core.django import undocumented
+from fencepost._libraries.django import undocumented
 from fencepost.cache.engine import reads, timeout
 from fencepost.local import LocalCache
 from support.until import until

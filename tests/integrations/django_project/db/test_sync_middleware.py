@@ -8,7 +8,7 @@ import pytest
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 
 from fencepost import AsyncClient
-from fencepost._core.django import late_connections
+from fencepost._libraries.django import late_connections
 from fencepost.cache.engine import local_state, reads, singleflight
 from fencepost.cache.views import view
 from fencepost.local import LocalCache

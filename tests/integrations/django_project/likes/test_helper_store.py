@@ -12,9 +12,9 @@ from django.db import connection, models, transaction
 from django.test.utils import CaptureQueriesContext
 
 from fencepost import Refused
+from fencepost._libraries.django.undocumented import delete_without_signals
 from fencepost.integrations.django.likes import cache_of, get_async_likes, get_likes, store_of
 from fencepost.integrations.django.orm.like_settings import LikeSettings
-from fencepost.integrations.django.undocumented import delete_without_signals
 from fencepost.testing.django import Isolation
 from integrations.django_project.forum.models import Post
 from integrations.django_project.like_site import liked_post, members, on_every_database, on_sqlite

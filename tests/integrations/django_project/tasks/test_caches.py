@@ -13,7 +13,7 @@ from django.core.cache import cache, caches
 from django.core.cache.backends.memcached import BaseMemcachedCache
 from django.core.cache.backends.redis import RedisCache
 
-from fencepost._core.django import undocumented
+from fencepost._libraries.django import undocumented
 from fencepost.jobs import Cancel, Snooze
 from fencepost.jobs.worker import django_caches
 from fencepost.jobs.worker.django_caches import DjangoCaches

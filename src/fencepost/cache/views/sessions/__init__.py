@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from fencepost import _transactions as transactions
-from fencepost._core.serialization.orm_rows import note_session
+from fencepost._serialization.rows.orm_rows import note_session
 from fencepost.cache.views.view import SourceView
 from fencepost.errors import Refused
 

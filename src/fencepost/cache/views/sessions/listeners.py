@@ -3,7 +3,7 @@
 Importing this module adds listeners to all engines and sessions, because a transaction begins before
 any cache sees it. One that began before ``fencepost._transactions`` followed it has an unknown age, and
 may have changed rows. The first loader that queries it asks the database.
-None may use a connection's event on the ``Engine`` class. ``sql.connections.events`` gives the reason.
+None may use a connection's event on the ``Engine`` class. ``_libraries.sqlalchemy.events`` gives the reason.
 
 The listeners also run for code that uses no cache, so a changed interface must not make them raise.
 Every session then counts as a writer, and so bypasses the cache.
@@ -20,10 +20,11 @@ from sqlalchemy import Connection, Pool, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from fencepost._core.aio import clock
+from fencepost._libraries.sqlalchemy import events
 from fencepost._transactions import sqlalchemy as transactions
 from fencepost._transactions.sqlalchemy import NOT_YET, UNKNOWN, OfConnection
 from fencepost.cache.views.sessions import observers
-from fencepost.sql.connections import connecting, events
+from fencepost.sql.connections import connecting
 
 _QUERY: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)  # SET TRANSACTION must come first.
 

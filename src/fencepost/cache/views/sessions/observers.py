@@ -15,10 +15,11 @@ from sqlalchemy import Connection, inspect
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
-from fencepost._core import undocumented
 from fencepost._core.aio import clock
-from fencepost._core.serialization.orm_rows import is_pristine
-from fencepost._core.serialization.values import rows_in
+from fencepost._libraries import flask
+from fencepost._libraries.sqlalchemy import undocumented
+from fencepost._serialization.rows.orm_rows import is_pristine
+from fencepost._serialization.values import rows_in
 from fencepost._transactions.sqlalchemy import (
     UNKNOWN,
     OfConnection,
@@ -47,7 +48,7 @@ class LoadObserver:
         self._is_declared = view is not None
         self._has_callers_session = False
         self._first_session = undocumented.session_serial()
-        self._app_context = undocumented.live_app_context()
+        self._app_context = flask.live_app_context()
         self._pooled: set[ref[Any]] = set()  # Other libraries use a pool too, without an engine.
         self._opened: list[ref[Connection]] = []
         self._queried: dict[OfConnection, ref[Connection]] = {}
@@ -149,7 +150,7 @@ class LoadObserver:
         if not session.hash_key > self._first_session > 0:
             return True
         context = self._app_context
-        if context is None or context is not undocumented.live_app_context():
+        if context is None or context is not flask.live_app_context():
             return False
         # Flask-SQLAlchemy creates the request's session on first use, which may be in a loader.
         scoped = getattr(context.app.extensions.get("sqlalchemy"), "session", None)

@@ -16,7 +16,7 @@ import asgiref.sync
 from django.core.signals import request_finished, request_started
 
 from fencepost._core.aio import running_loop
-from fencepost._core.django.undocumented import thread_sensitive_context
+from fencepost._libraries.django.undocumented import thread_sensitive_context
 
 _MAX_MISSES: Final = 10_000
 _MAX_COPIED: Final = 64

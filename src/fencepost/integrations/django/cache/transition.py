@@ -27,8 +27,8 @@ from redis.exceptions import RedisError, ResponseError
 
 from fencepost._core.iterables import batches
 from fencepost._core.keys import escape, escape_glob, incarnation_key
+from fencepost._libraries.django import undocumented
 from fencepost.errors import Refused
-from fencepost.integrations.django import undocumented
 from fencepost.integrations.django.cache import protocol, sessions
 from fencepost.integrations.django.cache.backend import FencepostCache
 from fencepost.integrations.django.cache.base import Timeout, seconds

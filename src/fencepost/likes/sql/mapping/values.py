@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import sqlalchemy as sa
 from sqlalchemy.types import NullType, TypeDecorator, TypeEngine
 
-from fencepost._core.serialization.hints import lazy_signature
+from fencepost._serialization.hints import lazy_signature
 from fencepost.errors import Refused
 from fencepost.likes.sql.mapping.ids import rows_in
 

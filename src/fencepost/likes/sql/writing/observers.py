@@ -15,7 +15,7 @@ from sqlalchemy.dialects.postgresql import OID
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.sql import functions, visitors
 
-from fencepost._core import undocumented
+from fencepost._libraries.sqlalchemy import undocumented
 from fencepost.likes.sql.mapping.counts import qualified_name
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.sql import failures

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from fencepost._core.keys import cache_prefix
 from fencepost._core.port import run_sync
-from fencepost._core.serialization.codec import Codec
+from fencepost._serialization.codec import Codec
 from fencepost.cache import CacheOptions, Loaded
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
 from fencepost.cache.format import decode

@@ -1,0 +1,1 @@
+"""``events`` reports SQLAlchemy's transactions and statements, and ``undocumented`` reads its private state."""

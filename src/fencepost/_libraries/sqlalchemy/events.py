@@ -1,0 +1,89 @@
+"""Observes the transactions and statements of all engines, and keeps them on SQLAlchemy's fast path.
+
+One listener of a connection's event on the ``Engine`` class, even an empty one, sends every statement
+of the process through all of those events. The events of dialects, pools and sessions do not. None of
+them reports each begin and end, so four methods of the transaction class are wrapped.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, Final
+
+from sqlalchemy import Connection, Dialect, RootTransaction, event
+
+from fencepost._libraries.sqlalchemy import undocumented
+
+ON_CURSOR: Final = ("do_execute", "do_executemany", "do_execute_no_params")
+StatementListener = Callable[[Any, str], None]
+TransactionListener = Callable[[Connection], object]
+
+# Features are imported while other threads run statements. A list may grow while they iterate it,
+# but SQLAlchemy's own collections of listeners would raise.
+_statement_listeners: Final[list[StatementListener]] = []
+_begin_listeners: Final[list[TransactionListener]] = []
+
+
+def before_statement(listener: StatementListener) -> StatementListener:
+    """Call a listener with each statement's execution context and text, after ``before_cursor_execute``."""
+    _statement_listeners.append(listener)
+    return listener
+
+
+def before_begin(listener: TransactionListener) -> TransactionListener:
+    """Call a listener when a connection begins a transaction, before the listeners of ``begin``."""
+    _begin_listeners.append(listener)
+    _wrap_begin()
+    return listener
+
+
+def after_end(
+    listener: Callable[[Connection, bool], None],
+    before: Callable[[Connection, bool], None] | None = None,
+) -> None:
+    """Call a listener when a connection's transaction has ended, with whether it has committed."""
+
+    def wrap(method: Callable[[RootTransaction], None], commits: bool) -> Any:
+        @functools.wraps(method)
+        def end(self: RootTransaction) -> None:
+            if self.connection.get_transaction() is not self:
+                return method(self)
+            try:
+                if before:
+                    before(self.connection, commits)
+                method(self)
+            except BaseException:
+                listener(self.connection, False)
+                raise
+            return listener(self.connection, commits)
+
+        return end
+
+    for name in ("commit", "rollback", "close"):
+        setattr(RootTransaction, name, wrap(getattr(RootTransaction, name), name == "commit"))
+
+
+@functools.cache
+def _wrap_begin() -> None:
+    construct = RootTransaction.__init__
+
+    @functools.wraps(construct)
+    def begin(self: RootTransaction, connection: Connection, *args: Any, **kwargs: Any) -> None:
+        for listener in _begin_listeners:
+            listener(connection)
+        construct(self, connection, *args, **kwargs)
+
+    RootTransaction.__init__ = begin  # type: ignore[method-assign]
+
+
+def _on_statement(_cursor: object, statement: str, *rest: Any) -> None:
+    if (context := rest[-1]) is not None:  # A dialect's own statements may have none.
+        for listener in _statement_listeners:
+            listener(context, statement)
+
+
+for _name in ON_CURSOR:
+    event.listen(Dialect, _name, _on_statement)
+    # A listener of the application that runs the statement itself ends the chain.
+    undocumented.move_listener_first(Dialect, _name, _on_statement)
