@@ -4,8 +4,6 @@ A section that needs PostgreSQL or wrk is skipped if that program is missing. To
 runs, save each with --json, and pass the files to "python -m benches.publish".
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import signal

@@ -1,7 +1,5 @@
 """The cache beside hand-written cache-aside: single operations and a mixed workload."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import statistics

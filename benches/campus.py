@@ -1,7 +1,5 @@
 """Campus over HTTP, beside a minimal Starlette service. ``http_load`` has longer runs."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """An SVG chart of fencepost's throughput relative to the fastest alternative in each row."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """The SQL tables and the PostgreSQL server of the likes benchmarks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 

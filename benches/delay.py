@@ -1,7 +1,5 @@
 """A TCP proxy that adds latency to a local server, without needing root for ``tc``."""
 
-from __future__ import annotations
-
 import multiprocessing
 import select
 import socket

@@ -1,7 +1,5 @@
 """``FencepostCache`` beside Django's ``RedisCache`` and django-redis."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

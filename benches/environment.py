@@ -1,7 +1,5 @@
 """The hardware and software versions of a run."""
 
-from __future__ import annotations
-
 import platform
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """One sync caller of a cached function, beside other decorators."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from benches.delay import delayed

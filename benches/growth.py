@@ -4,8 +4,6 @@ Each workload builds up its state, calls ``at_peak`` to record the memory, and t
 If the cost grows linearly, the figures per unit are the same at both sizes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

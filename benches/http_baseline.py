@@ -4,8 +4,6 @@ One script updates a set of likers, a count and a list of events. Nothing consum
 this service never writes to SQL. It has no validation, security headers or metrics.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import os

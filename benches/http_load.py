@@ -9,8 +9,6 @@ sampled. Both modes end by checking that SQL rows, stored counts and the cache a
 they do not.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

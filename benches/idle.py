@@ -1,7 +1,5 @@
 """What the web workers and job workers of a site cost while nobody visits."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import sys

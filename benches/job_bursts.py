@@ -5,8 +5,6 @@ the worker's start. The floor is the CPU time that it takes merely to read and d
 first worker must do that before it may start a later job, because any job may have that job's key.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

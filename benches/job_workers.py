@@ -1,7 +1,5 @@
 """Start each library's worker from its own command line, and time it on a backlog."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A worker's throughput on no-op jobs, beside other asyncio job queues."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from benches.rounds import Row, Settings, compare_clients

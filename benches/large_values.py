@@ -1,7 +1,5 @@
 """One sync caller of large values, beside redis-py with pickle."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The like cache beside plain SQL, on four processes that each serve one request at a time."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -1,7 +1,5 @@
 """The like cache beside plain SQL, on a populated PostgreSQL database."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

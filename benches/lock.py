@@ -1,7 +1,5 @@
 """An uncontended lock beside redis-py's ``Lock``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A cached function that returns a page of pydantic models, beside cashews."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """What a cache costs the application's own queries, because fencepost observes their transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from benches.clients.own_queries import PRODUCTS

@@ -4,8 +4,6 @@ PostgreSQL logs the plans of one more round, which is not timed. That round uses
 the timed rounds, so the check sees the plans that were measured, also those of an ORM.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

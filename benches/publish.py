@@ -5,8 +5,6 @@ A section goes to the page that names it in a marker, such as ``<!-- results: lo
 ``python -m benches.publish FILE...`` publishes the median of earlier runs with ``--json FILE``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """The reaction cache beside plain SQL with count columns, plain SQL with GROUP BY, and an ORM."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping

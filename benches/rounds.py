@@ -1,7 +1,5 @@
 """Paired rounds: clients take turns, and each ratio compares two turns of the same round."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

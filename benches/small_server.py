@@ -1,7 +1,5 @@
 """A site with three like caches, sessions and jobs on a 25 MB server."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Sync jobs and Django tasks beside Celery, dramatiq, RQ and huey."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Format results as Markdown."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Run ``fencepost explore examples/explored.py``. The explorer executes the script
 in every interleaving and prints the shortest failing schedule for each broken version.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost import OutcomeUnknown

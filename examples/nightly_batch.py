@@ -7,8 +7,6 @@ is elected and pays the interest. The first then resumes, but its UPDATE has an 
 and matches no row. With --without-gate, the interest is paid twice.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -6,8 +6,6 @@ Without a URL, the example uses an embedded server. When the first holder resume
 overwrites the second holder's value. Its ``fenced_set`` is rejected.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -10,8 +10,6 @@ transaction that changes it. Cancelling the job is only an optimization, because
 running. The other two scenarios show designs that fail.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost._core.keys import job_keys

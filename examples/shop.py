@@ -4,8 +4,6 @@ It shows read-through, write-through for a price, write-around for a name, and t
 a sale. The cache calls are the same in FastAPI.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -4,18 +4,15 @@ Every ``import alembic`` loads this module, and fails if it does. It therefore l
 package and imports nothing from it: the application may use an older SQLAlchemy.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from types import ModuleType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from alembic.autogenerate.api import AutogenContext
-    from alembic.operations.ops import UpgradeOps
-    from alembic.runtime.plugins import Plugin
-    from alembic.util import PriorityDispatchResult
+lazy from alembic.autogenerate.api import AutogenContext
+lazy from alembic.operations.ops import UpgradeOps
+lazy from alembic.runtime.plugins import Plugin
+lazy from alembic.util import PriorityDispatchResult
 
 _PREFIX: Final = "fencepost_"
 

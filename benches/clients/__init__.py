@@ -4,8 +4,6 @@ A client is an async generator that connects, yields a ``RunRound`` and disconne
 library inside the function, because each environment has only some of the libraries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -3,8 +3,6 @@
 Each line of input is the length of a round in seconds. Each line of output is a ``Round`` as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import pkgutil

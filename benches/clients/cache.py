@@ -1,7 +1,5 @@
 """fencepost's cache, and hand-written cache-aside with msgspec on redis-py and valkey-glide."""
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Django cache backends with their default options."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Workers that run a backlog of no-op jobs, 50 at a time, and store their results."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """A process that adds one like after another, through the like cache or through an ORM."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace

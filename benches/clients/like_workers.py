@@ -1,7 +1,5 @@
 """A web worker that serves one request at a time, through the like cache or in plain SQL."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Feeds and likes on a site with Zipf popularity, through the like cache or in plain SQL."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

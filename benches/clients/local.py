@@ -1,7 +1,5 @@
 """Thread-safe decorators that cache a function in the process, with a TTL."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

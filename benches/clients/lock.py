@@ -1,7 +1,5 @@
 """Create, acquire and release a lock that no other caller wants."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A request that reads three rows and commits, and never uses fencepost."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

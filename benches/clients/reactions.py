@@ -1,7 +1,5 @@
 """A process that reads or changes reactions, through the reaction cache, plain SQL or an ORM."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """One thread that sends jobs to an application in ``benches.job_apps``."""
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import os

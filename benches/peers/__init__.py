@@ -3,8 +3,6 @@
 The libraries need conflicting versions of redis-py. ``fencepost lab`` also uses these environments.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

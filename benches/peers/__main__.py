@@ -1,7 +1,5 @@
 """Create the virtual environments of other libraries, and print their interpreters."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -4,8 +4,6 @@ PyInstaller cannot follow an import by name. Also name the module in an import s
 a ``TYPE_CHECKING`` block is enough.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import importlib.util
@@ -13,7 +11,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from types import LazyImportType
 from typing import Any, Final
 
 _FORK_WAIT: Final = 5.0
@@ -45,6 +44,16 @@ def attribute(package: str, name: str, exports: Mapping[str, str] | None = None)
     if may_be_module and importlib.util.find_spec(f"{package}.{name}"):
         return load(f"{package}.{name}")
     raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+
+def imported_names(names: dict[str, Any]) -> Callable[[], list[str]]:
+    """Return a module's ``__dir__`` that leaves out its unresolved ``lazy`` imports.
+
+    freezegun reads every listed name of every module, which would import all features.
+    """
+    return lambda: [
+        name for name, value in names.copy().items() if type(value) is not LazyImportType
+    ]
 
 
 def import_now(*modules: object) -> None:

@@ -4,8 +4,6 @@ A call that was not applied (``Unavailable``) and a call whose outcome is unknow
 (``OutcomeUnknown``) raise different types, because only the first is always safe to repeat.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

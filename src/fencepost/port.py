@@ -21,8 +21,6 @@ only its port and keeps its state in local variables::
 ``Port`` lists the available operations and their errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The plain Redis commands that protocols use, each with a parser for its reply."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

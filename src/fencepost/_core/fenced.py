@@ -1,7 +1,5 @@
 """The interface of a fencing token's holder, and the error for an outdated token."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from fencepost.errors import FenceRefused

@@ -7,8 +7,6 @@ replace locks, which may be held forever, and must not use the parent's connecti
 therefore calls ``notice()`` at the start of an operation, and again before it takes a connection.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import itertools

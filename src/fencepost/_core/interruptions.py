@@ -4,8 +4,6 @@ An *interruption* is a ``BaseException`` that ends a caller at one of its waits,
 ``KeyboardInterrupt``, ``SystemExit`` or ``asyncio.CancelledError``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Walk over long lists and over chains of exceptions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 

@@ -1,7 +1,5 @@
 """Find the functions below a callable's decorators."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

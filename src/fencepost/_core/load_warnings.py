@@ -4,8 +4,6 @@ A log filter or handler may read the cache, for example to name the signed-in us
 the same key, it would wait for that load forever.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextvars import ContextVar

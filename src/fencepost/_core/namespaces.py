@@ -1,7 +1,5 @@
 """The namespace of a program that takes its settings from the environment and names none."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -1,7 +1,5 @@
 """How a caller wants its calls to behave while a server is down. The transports apply it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar

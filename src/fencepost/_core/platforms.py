@@ -5,8 +5,6 @@ may replace them after this import. They import asyncio on demand, because it lo
 program may start the embedded server before it patches that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -17,12 +15,10 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import asyncio
 
 from fencepost.errors import Refused
-
-if TYPE_CHECKING:
-    import asyncio
 
 IS_WINDOWS: Final = sys.platform == "win32"
 USE_URL: Final = "use a server by URL, such as redis://127.0.0.1:6379"

@@ -12,16 +12,11 @@ A protocol keeps its state in local variables and bounds every loop. It cleans u
 is being closed. After any other exception, it may await only ``release_if_interrupted``.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, Protocol
 
 from fencepost._core import forks
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Sequence
-
-    from fencepost._core.script import Call
+lazy from fencepost._core.script import Call
 
 
 class Task(Protocol):

@@ -5,8 +5,6 @@ pool, with its own copy of the context. AnyIO has no hook for that, so ``to_thre
 These calls then count as the request's task, which awaits each of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

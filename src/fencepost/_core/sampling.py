@@ -5,8 +5,6 @@ next sample from a geometric distribution, so a skipped access costs one subtrac
 threads can lose a subtraction, which affects all keys equally.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

@@ -4,8 +4,6 @@ The ports apply the cutoff to fencepost's calls, and lift it while they run the 
 that is cut off may still be applied, like one that has timed out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -5,8 +5,6 @@ that is unresponsive. Application code and the statements of a live database con
 a statement that cannot limit its own wait for a table lock. See ``AwaitedCommit``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

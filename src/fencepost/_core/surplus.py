@@ -3,8 +3,6 @@
 It is in ``_core`` because Django's receivers need it without importing the likes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

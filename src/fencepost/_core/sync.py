@@ -1,14 +1,13 @@
 """The port that runs protocols on threads. Its coroutines never suspend."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import inspect
 import random
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from typing import Any, Final
 
 from fencepost._core import forks, uwsgi
 from fencepost._core.aio import clock, token
@@ -17,14 +16,11 @@ from fencepost._core.shutdown_limit import applying, current_cutoff
 from fencepost._libraries.django import undocumented
 from fencepost._libraries.django.connections import close_connections, django_connections
 from fencepost.errors import Refused
+lazy from fencepost._core.script import Call
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator, Sequence
+type _Run = Callable[[Call[Any]], Any]
 
-    from fencepost._core.script import Call
-
-    _Run = Callable[[Call[Any]], Any]
-    _All = Callable[[Sequence[Call[Any]], bool], list[Any]]
+type _All = Callable[[Sequence[Call[Any]], bool], list[Any]]
 
 _END_BEFORE_FORK: Final = 2.0  # Seconds to wait for a cancelled thread while uWSGI loads.
 

@@ -1,7 +1,5 @@
 """Make untrusted text safe for terminals and logs, and read and write the text of commands."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -1,7 +1,5 @@
 """Correct settings that people type or paste, where only one meaning is possible."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ the new worker hangs for good. The master also forks whenever it replaces a work
 before it does. fencepost therefore leaves no thread running in the process that loads the application.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Checks for arguments and options. Each error names the parameter and the rejected value."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from datetime import timedelta

@@ -10,8 +10,6 @@ only the library of a time zone. Its nesting is limited, and it builds at most `
 per byte.
 """
 
-from __future__ import annotations
-
 import collections
 import datetime as dt
 import decimal

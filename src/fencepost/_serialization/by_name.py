@@ -3,8 +3,6 @@
 Each ``describe_`` function returns data for its ``build_`` function, or raises ``Inexact``.
 """
 
-from __future__ import annotations
-
 import builtins
 import collections
 import contextlib

@@ -5,8 +5,6 @@ them apart, with a marker for each type. Arguments are bound to the signature fi
 ``f(x=1)`` produce the same key. Keys and lock names are part of the stored format.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import datetime

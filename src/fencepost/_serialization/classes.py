@@ -1,7 +1,5 @@
 """Name an application's classes in a stored value, and find them again without importing anything."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import hashlib

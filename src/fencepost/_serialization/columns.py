@@ -4,8 +4,6 @@ A page of 100 models has 100 values of each field. Handling such a column with o
 several times faster than visiting each value in Python.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain, count, islice
 from typing import Any, Final

@@ -4,8 +4,6 @@ freezegun replaces ``datetime.date`` and ``datetime.datetime`` with subclasses, 
 has them as attributes. A table that is built meanwhile would keep those subclasses for good.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from importlib import import_module
 from typing import Any, Final

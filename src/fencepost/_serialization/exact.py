@@ -13,8 +13,6 @@ the standard types listed here, and the classes in the declared type and their s
 If the reader has a different schema, it decodes instances as plain data and validates that against its own type.
 """
 
-from __future__ import annotations
-
 import collections
 import datetime
 import decimal

@@ -4,8 +4,6 @@ Only this module evaluates annotations, because any of them can raise. A name ma
 ``TYPE_CHECKING``, be defined later, or come from a ``lazy import`` that fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import enum

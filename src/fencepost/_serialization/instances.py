@@ -1,7 +1,5 @@
 """Take instances of an application's classes apart, and rebuild them without their constructors."""
 
-from __future__ import annotations
-
 import collections
 import copy
 import enum

@@ -1,7 +1,5 @@
 """Measure a value, visit its parts, and compare it with what a format has made of it."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import decimal

@@ -5,8 +5,6 @@ It leaves one note here. A transaction copies the notes of that time when anothe
 it. A note is deleted once no open transaction can need it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable

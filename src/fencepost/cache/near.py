@@ -14,8 +14,6 @@ arrive in no particular order, and these rules keep the cache correct:
 5. Tagged, negative and stale entries are not stored.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from time import monotonic

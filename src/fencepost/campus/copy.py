@@ -4,14 +4,12 @@ Pending likes are first saved to SQLite, so both databases end up complete. All 
 and verified in one transaction. An interrupted copy therefore leaves only empty tables behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from sqlalchemy import Connection, Table, func, inspect, literal, select, text
@@ -25,9 +23,7 @@ from fencepost.errors import Refused, Unavailable
 from fencepost.server import start
 from fencepost.server.restore import require_closed
 from fencepost.sql import dialects, migrations
-
-if TYPE_CHECKING:
-    from fencepost.campus.settings import Settings
+lazy from fencepost.campus.settings import Settings
 
 Report = Callable[[str], None]
 _TABLES: Final = [table for schema in SCHEMAS for table in schema.tables]  # Parents come first.

@@ -1,14 +1,14 @@
 """The probes behind ``/healthz`` and ``/metrics``. Each gives up after ``PROBE_TIMEOUT``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable
+from typing import Final
 
 import anyio.to_thread
 from sqlalchemy import false, select
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+lazy from sqlalchemy import Engine
 
 from fencepost._core.keys import like_shard
 from fencepost.campus.connections import stored_shards
@@ -20,13 +20,7 @@ from fencepost.journal.stalls import Stall, read_stalls
 from fencepost.likes.base import engine_of
 from fencepost.likes.sql import schema as likes_schema
 from fencepost.sql import fence, guards
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from sqlalchemy import Engine
-
-    from fencepost.campus.service import Campus
+lazy from fencepost.campus.service import Campus
 
 PROBE_TIMEOUT: Final = 1.0
 SCHEMAS: Final = (

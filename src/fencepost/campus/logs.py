@@ -1,7 +1,5 @@
 """The campus logger, and a limit on how much traffic can make a process log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@
 a stack trace: an unexpected error is logged under an id, which the response includes.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Runs campus in one process or several: start-up, serving, and draining on a stop signal."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -13,12 +11,12 @@ import signal
 import socket
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import uvicorn
 from sqlalchemy.exc import SQLAlchemyError
@@ -34,13 +32,7 @@ from fencepost.campus.web.render import zone, zone_at
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
 from fencepost.server.installation import masked
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
-
-    from fencepost.campus.service import Campus
-    from fencepost.campus.settings import Settings
-
-    ServingHook = Callable[[Campus], AbstractAsyncContextManager[None]]
+type ServingHook = Callable[[Campus], AbstractAsyncContextManager[None]]
 
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)

@@ -1,14 +1,14 @@
 """The operations that combine activities and likes, shared by the API and the pages."""
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
+lazy from sqlalchemy import Engine
 
 from fencepost import AsyncClient, errors
 from fencepost.campus.auth.sessions import Sessions
@@ -21,17 +21,11 @@ from fencepost.campus.logs import log
 from fencepost.campus.metrics.registry import Metrics
 from fencepost.campus.problems import from_database, not_durable, not_erased, retry_later, unchanged
 from fencepost.wire.retry import with_fallback
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from sqlalchemy import Engine
-
-    from fencepost.campus.auth.oidc import Provider
-    from fencepost.campus.settings import Settings
-    from fencepost.likes import AsyncLikes, Durability, LikeResult, LikeStatus
-    from fencepost.likes import Page as Likers
-    from fencepost.likes.store import Id
+lazy from fencepost.campus.auth.oidc import Provider
+lazy from fencepost.campus.settings import Settings
+lazy from fencepost.likes import AsyncLikes, Durability, LikeResult, LikeStatus
+lazy from fencepost.likes import Page as Likers
+lazy from fencepost.likes.store import Id
 
 GUEST_SEARCH_WAIT = 5.0
 """Seconds that a guest's search waits for those of other guests."""

@@ -1,7 +1,5 @@
 """The settings of a campus process, validated on construction."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

@@ -1,7 +1,5 @@
 """``fencepost backup`` and ``fencepost restore``."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """``fencepost cache``: explain, invalidate and clear cache entries, and manage write-behind."""
 
-from __future__ import annotations
-
 import functools
 import shlex
 from collections.abc import Callable

@@ -1,17 +1,13 @@
 """Options and settings shared by the commands that work on campus, the bundled web application."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from fencepost.cli.params import URL, data_option, setting
 from fencepost.errors import FencepostError
-
-if TYPE_CHECKING:
-    from fencepost.campus.settings import Settings
+lazy from fencepost.campus.settings import Settings
 
 _OPTIONS = [
     data_option,

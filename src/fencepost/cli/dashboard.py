@@ -1,7 +1,5 @@
 """``fencepost dashboard``: serve the operations page."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from pathlib import Path

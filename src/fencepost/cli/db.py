@@ -1,13 +1,12 @@
 """``fencepost db``: manage fencepost's SQL tables."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from sqlalchemy import Engine
 
 from fencepost._core.typed import service_url
 from fencepost.cli.campus import installation_options, make_settings
@@ -23,11 +22,7 @@ from fencepost.doctor.schemas import (
 from fencepost.errors import FencepostError
 from fencepost.server import installation
 from fencepost.server.directory import check_format
-
-if TYPE_CHECKING:
-    from sqlalchemy import Engine
-
-    from fencepost.sql.migrations import SchemaStatus
+lazy from fencepost.sql.migrations import SchemaStatus
 
 database_option = setting(
     "--database", **URL, help="A SQLAlchemy URL. The default is the database of the data folder."

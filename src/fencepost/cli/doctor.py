@@ -1,7 +1,5 @@
 """``fencepost doctor``: check a deployment without changing it."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

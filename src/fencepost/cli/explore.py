@@ -1,28 +1,22 @@
 """``fencepost explore``: search the scenarios in a file, or replay one schedule."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from rich.markup import escape
+lazy from rich.console import Console
 
 from fencepost.cli.output import echo, echo_json, printable
 from fencepost.cli.params import LocalPath
 from fencepost.errors import FencepostError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from rich.console import Console
-
-    from fencepost.testing import Progress, Report, Scenario, ScratchServer
-    from fencepost.testing.explorer.explore import ScenarioFactory
+lazy from fencepost.testing import Progress, Report, Scenario, ScratchServer
+lazy from fencepost.testing.explorer.explore import ScenarioFactory
 
 _PASSED, _FAILED, _INCOMPLETE = "[bold green]✓[/]", "[bold red]✗[/]", "[bold yellow]~[/]"
 _LOG_INTERVAL = 5.0  # Seconds between progress lines when stderr is not a terminal.

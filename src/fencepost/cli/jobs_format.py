@@ -1,7 +1,5 @@
 """Format queues, schedules and jobs as the lines that ``fencepost jobs`` prints."""
 
-from __future__ import annotations
-
 from shlex import quote
 from typing import Final
 

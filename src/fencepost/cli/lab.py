@@ -1,20 +1,14 @@
 """``fencepost lab``: demonstrate well-known races on a real server."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from fencepost.cli.output import echo
 from fencepost.cli.params import LocalPath
 from fencepost.errors import FencepostError
-
-if TYPE_CHECKING:
-    from fencepost.testing.lab import Column, Performed, Story
-
+lazy from fencepost.testing.lab import Column, Performed, Story
 
 _LIBRARY_ALIASES = {"dogpile": "dogpile.cache"}
 

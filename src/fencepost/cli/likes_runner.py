@@ -1,7 +1,5 @@
 """Opens the like cache or write-behind writer for a command, and runs it on either API."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
@@ -9,7 +7,7 @@ import os
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -19,11 +17,9 @@ from fencepost.cli.campus import make_settings, missing_extras_error
 from fencepost.cli.output import echo, printable
 from fencepost.cli.params import load_object
 from fencepost.errors import FencepostError
+lazy from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
 
-if TYPE_CHECKING:
-    from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
-
-    AnyLikes = AsyncLikes | Likes | AsyncReactions | Reactions
+type AnyLikes = AsyncLikes | Likes | AsyncReactions | Reactions
 
 type Action[T] = Callable[[T], Awaitable[int | None]]
 """The work of a command. It returns the exit status, or None for 0."""

@@ -1,7 +1,5 @@
 """``fencepost locks`` and ``fencepost leaders``: list the holders of leases, and release locks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Print command output and logs without letting stored text control the terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

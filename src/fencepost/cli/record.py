@@ -1,7 +1,5 @@
 """``fencepost record``: run a program and record the keys that its clients read."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import runpy
@@ -9,16 +7,13 @@ import shlex
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from fencepost.cli.output import echo
 from fencepost.cli.params import LocalPath
 from fencepost.errors import Refused
-
-if TYPE_CHECKING:
-    from fencepost.local.trace import Recorder
+lazy from fencepost.local.trace import Recorder
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})

@@ -1,7 +1,5 @@
 """Options and error handling for the commands that query a server."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Coroutine, Iterable

@@ -1,7 +1,5 @@
 """``fencepost simulate``: compare eviction policies on a trace of keys."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

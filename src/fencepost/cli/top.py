@@ -1,27 +1,21 @@
 """``fencepost top``: show the most requested keys."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 import click
+lazy from rich.table import Table
 
 from fencepost._core.port import run_sync
 from fencepost.cli.output import printable
 from fencepost.cli.params import Duration
 from fencepost.cli.server import Target, server_options
 from fencepost.hotkeys.protocol import tracker_context
-
-if TYPE_CHECKING:
-    from rich.table import Table
-
-    from fencepost.hotkeys.protocol import HotKey, Merged
-    from fencepost.hotkeys.server import ServerKey
+lazy from fencepost.hotkeys.protocol import HotKey, Merged
+lazy from fencepost.hotkeys.server import ServerKey
 
 
 @click.command()

@@ -5,8 +5,6 @@ opens one connection per event loop, and ``Client`` opens a pool of sockets. A f
 its own connections.
 """
 
-from __future__ import annotations
-
 from fencepost.client.aio import AsyncClient
 from fencepost.client.sync import Client
 from fencepost.wire.config import ConnectionKwargs

@@ -1,7 +1,5 @@
 """Decide who may use the dashboard: host names, authentication and cross-site requests."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import inspect

@@ -1,7 +1,5 @@
 """The requests that change data. Each is logged and redirects to the page that shows its result."""
 
-from __future__ import annotations
-
 import logging
 import re
 from functools import partial

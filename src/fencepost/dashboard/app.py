@@ -1,7 +1,5 @@
 """Assemble the dashboard's ASGI application."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Serve the pages without an event loop, for a framework that has checked the request itself."""
 
-from __future__ import annotations
-
 import mimetypes
 import threading
 from collections.abc import Callable

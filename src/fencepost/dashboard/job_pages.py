@@ -4,8 +4,6 @@ A plain visit reads one page of jobs. Searches and counts run only on request, a
 because a hosted server can bill each command.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Run queries for requests, share one snapshot among all open pages, and chart recent ones."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The read-only pages. Their templates escape all stored text."""
 
-from __future__ import annotations
-
 import re
 import time
 from functools import partial

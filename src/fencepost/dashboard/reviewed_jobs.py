@@ -5,8 +5,6 @@ milliseconds. The action does not search again, so it cannot reach a job that th
 and any process of the dashboard can serve it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

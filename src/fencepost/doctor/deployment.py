@@ -1,7 +1,5 @@
 """Run the server checks on every primary that a URL leads to, and check its sentinels."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@
 keys the server evicts. Keys are read in small batches, and only a nearly full server is scanned.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The result type of every check, and the report that lists the results."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Estimate the memory that each kind of key takes on one server."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Find the outbox rows that no relay delivers, and say whether their sender is the cause."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Managed servers rarely allow the ACL command, and some restrict commands only in
 therefore tries every command that the feature's own scripts contain, without writing anything.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from importlib import resources

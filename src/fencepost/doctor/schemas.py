@@ -1,15 +1,12 @@
 """The registry of all SQL schemas. Each one is imported on demand, because SQL is optional."""
 
-from __future__ import annotations
-
 import importlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from sqlalchemy import Connection
+lazy from sqlalchemy import Connection
 
-    from fencepost.sql import gate  # noqa: F401 - PyInstaller finds no other import of it.
-    from fencepost.sql.migrations import Schema
+lazy from fencepost.sql import gate  # noqa: F401 - PyInstaller finds no other import of it.
+lazy from fencepost.sql.migrations import Schema
 
 SCHEMA_MODULES: Final = {
     "fence": "fencepost.sql.fence",

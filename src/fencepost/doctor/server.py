@@ -1,7 +1,5 @@
 """Check one server's version, eviction policy, memory, persistence, replication and clock."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Bound the time for which the checks of a database wait, so that ``doctor`` always ends."""
 
-from __future__ import annotations
-
 import contextvars
 import threading
 import time

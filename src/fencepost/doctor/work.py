@@ -4,8 +4,6 @@ A stopped worker looks like one that cron starts, and a hung job looks like a lo
 therefore return symptoms, which only the operator's ``--max-late`` turns into warnings.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter

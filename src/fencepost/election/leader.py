@@ -3,8 +3,6 @@
 It is therefore written atomically with the lease, on one server and on a quorum.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -18,8 +18,6 @@ the same conditions as the lock's:
 Candidates do not queue, so a dead one costs the others nothing. The end of a term wakes all of them.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final, Protocol
 

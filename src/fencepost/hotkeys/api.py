@@ -1,7 +1,5 @@
 """The public hot key APIs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -14,8 +14,6 @@ Keys with equal counts share a bucket. The smallest bucket is found by counting 
 one amortized step per event.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import threading

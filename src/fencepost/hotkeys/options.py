@@ -1,7 +1,5 @@
 """Options of hot key detection."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import field
 from typing import Final, Literal, get_args

@@ -13,8 +13,6 @@
 The totals are not a snapshot, because each process's interval starts at a different time.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

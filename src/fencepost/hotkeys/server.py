@@ -1,7 +1,5 @@
 """Read hot keys from the server, with ``HOTKEYS`` (Redis 8.6) or the LFU counters."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ finds fencepost's plugin by itself. If ``env.py`` sets ``autogenerate_plugins`` 
 ``sql`` extra.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from sqlalchemy import Connection

@@ -1,7 +1,5 @@
 """A lifespan for FastAPI and Starlette that runs flushers, workers and outbox relays."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Mapping

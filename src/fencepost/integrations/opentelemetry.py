@@ -1,7 +1,5 @@
 """OpenTelemetry metrics and traces. This module needs the ``opentelemetry`` extra."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

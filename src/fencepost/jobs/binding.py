@@ -1,7 +1,5 @@
 """The state that a queue shares with its tasks, handles and workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, Final

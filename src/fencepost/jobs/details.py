@@ -4,8 +4,6 @@ Any process can remove a job, including the command line, which does not load Dj
 another cluster slot than its queue, so the queue's scripts cannot delete it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable

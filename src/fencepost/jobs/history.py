@@ -1,7 +1,5 @@
 """Search a queue's history, one page at a time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final, NamedTuple

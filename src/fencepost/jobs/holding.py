@@ -9,8 +9,6 @@ duplicate instead, but a later send of the key ends that hold. It is then repeat
 latest send had other arguments, which a repeat would undo.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The middleware and lifecycle hooks that an application registers on a queue."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """List the jobs of a queue, with the arguments that their senders passed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 

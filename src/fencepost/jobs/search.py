@@ -4,8 +4,6 @@ Each page continues after the score and id of the last job. Ranks would skip job
 remove the front of a queue during a search. A job that stays in its place is therefore always found.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Select jobs by task name and by search string, and format their calls."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """A worker process, which ``fencepost jobs work`` and Django's ``fencepost_worker`` both run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

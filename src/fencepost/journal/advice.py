@@ -4,8 +4,6 @@ A command names its cache. Without a name, ``fencepost likes`` acts on campus, a
 acts on every entry of ``LIKES``.
 """
 
-from __future__ import annotations
-
 import shlex
 
 from fencepost._core.text import printable

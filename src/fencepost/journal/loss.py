@@ -1,7 +1,5 @@
 """Logs the events in which acknowledged changes may have been lost."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

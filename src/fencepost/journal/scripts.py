@@ -1,7 +1,5 @@
 """The scripts that all journals share, and their replies as typed values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from typing import Any, Final

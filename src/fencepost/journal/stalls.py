@@ -4,8 +4,6 @@ A record names the shard's oldest change, and applies only while that change is 
 flush by any process therefore ends it without an extra request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ configuration does not list. Existing rows beyond a limit are counted too, and
 ``unreact(item, user)`` removes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from enum import Enum
 from typing import Any, Final, TypeAlias

@@ -5,8 +5,6 @@ and the record is a subclass that holds the kinds. Code that serves both reads a
 or ``change_in``. A like cache creates only the public classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final, Protocol

@@ -13,8 +13,6 @@ A hit only increments a counter, and ranks are updated when an entry is about to
 ignore size and cost (GDSF), and evicted keys keep no counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import ClassVar, Final
 

@@ -5,8 +5,6 @@ more keys than the cache holds evicts everything, and a loop over that many keys
 and W-TinyLFU handle both patterns.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from typing import ClassVar

@@ -14,8 +14,6 @@ This implementation differs from the paper in three ways:
 - The queues are not lock-free, because a miss takes the cache's lock anyway.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import ClassVar, Final

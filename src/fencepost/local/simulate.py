@@ -1,7 +1,5 @@
 """Compare the hit ratios of eviction policies on a trace, and recommend one."""
 
-from __future__ import annotations
-
 import heapq
 from array import array
 from collections.abc import Callable, Iterable, Sequence

@@ -11,8 +11,6 @@ is cancelled. The next caller then starts a replacement. The first of them to su
 source that is merely slow still fills the cache.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -6,8 +6,6 @@ updates are therefore queued and applied when the outer one ends. ``on_evict`` r
 is released.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator

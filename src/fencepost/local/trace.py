@@ -1,7 +1,5 @@
 """Read traces of cache keys from text files, binary files and tables, and record new ones."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import gzip

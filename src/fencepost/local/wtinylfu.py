@@ -21,8 +21,6 @@ halved after ten accesses per unit of capacity. Each counter takes a whole byte,
 ``bytes.translate`` can halve them in one call.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from typing import ClassVar, Final

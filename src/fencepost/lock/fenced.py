@@ -4,8 +4,6 @@ A holder can be paused for longer than its lease between a check and a write. Th
 therefore store the highest token it has seen, and compare it atomically with each write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -25,8 +25,6 @@ holder. Only a fencing check at the resource protects against those cases. An em
 with a backward clock step can repeat a token, so fencing checks also compare the attempt id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The lock scripts and their typed replies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from typing import Any, Final
 

@@ -1,12 +1,10 @@
 """The lease renewer and the subscriber that all locks of one client or quorum share."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fencepost._core import services
 from fencepost._core.port import run_sync
@@ -16,12 +14,10 @@ from fencepost.lock.protocol import AcquireCleanup, Renewal, maintain
 from fencepost.lock.sweep import Sweeper
 from fencepost.wire.factory import open_sync
 from fencepost.wire.sharing import Peers
-
-if TYPE_CHECKING:
-    from fencepost.observe import Hook
-    from fencepost.wire.address import Endpoint
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.push.subscriber import Subscriber
+lazy from fencepost.observe import Hook
+lazy from fencepost.wire.address import Endpoint
+lazy from fencepost.wire.options import WireOptions
+lazy from fencepost.wire.push.subscriber import Subscriber
 
 
 def default_owner() -> str:

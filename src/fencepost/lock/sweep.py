@@ -8,12 +8,10 @@ Each lock has its own cluster slot, so no script could maintain an index of all 
 that use locks take turns to advance one SCAN instead. Its cost does not grow with their number.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from fencepost._core import commands
 from fencepost._core.aio import clock
@@ -27,10 +25,8 @@ from fencepost.lock.scripts import SWEEP, SWEEP_SHARE
 from fencepost.observe import Hook
 from fencepost.wire.factory import open_sync
 from fencepost.wire.sharing import Peers
-
-if TYPE_CHECKING:
-    from fencepost.wire.address import Endpoint
-    from fencepost.wire.options import WireOptions
+lazy from fencepost.wire.address import Endpoint
+lazy from fencepost.wire.options import WireOptions
 
 FIRST_DELAY = 1.0
 """Seconds before a client's first sweep, so that a short-lived client opens no extra connection."""

@@ -5,8 +5,6 @@ decorator in between, such as a timer, hides the kind of function. It may also r
 end, as ``async_to_sync`` does. So only the result of a call shows whether the body has run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

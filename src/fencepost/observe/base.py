@@ -1,7 +1,5 @@
 """The base class of events and the hook that delivers them."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The registry through which monitoring code finds the objects that use a client."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 

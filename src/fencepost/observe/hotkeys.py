@@ -1,7 +1,5 @@
 """Events of hot-key detection."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fencepost.observe.base import Event

@@ -1,7 +1,5 @@
 """Events of job queues."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fencepost.observe.base import Event

@@ -1,7 +1,5 @@
 """Events of like caches and reaction caches. The field ``likes`` holds the name of either."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from uuid import UUID
 

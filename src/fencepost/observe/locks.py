@@ -1,7 +1,5 @@
 """Events of locks and elections."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fencepost.observe.base import Event

@@ -4,8 +4,6 @@ A ``Cache`` deletes any entry that its codec cannot decode, and an operator's to
 application's codec. This module therefore parses only entry headers, and ``explain`` sends only reads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import re

@@ -1,7 +1,5 @@
 """Find the queues, locks and journals of a namespace by scanning its keys."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Read one job or make it run now, and find out why jobs are failing."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read the flush lag and the dead letters of likes and write-behind caches, without their databases."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Read the holders of locks and the leaders of elections. Times are in seconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Read the state of a job queue."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Serves an ASGI application under a path prefix, behind a reverse proxy."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import MutableMapping
 from typing import Any

@@ -1,17 +1,13 @@
 """Format durations, times, schedules and cache reports for people."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from fencepost._core.text import reaction_change
-
-if TYPE_CHECKING:
-    from fencepost.jobs.cron.registry import BlockingRun
-    from fencepost.likes import DeadLetter, ReactionDeadLetter
-    from fencepost.operations.cache import KeyReport
+lazy from fencepost.jobs.cron.registry import BlockingRun
+lazy from fencepost.likes import DeadLetter, ReactionDeadLetter
+lazy from fencepost.operations.cache import KeyReport
 
 NO_FLUSHER: Final = "No flusher is running, or it is not keeping up."
 

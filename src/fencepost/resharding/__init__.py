@@ -1,7 +1,5 @@
 """Change the number of shards of a like cache or a write-behind cache."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost._core import validate

@@ -1,7 +1,5 @@
 """Reads and changes a journal's number of shards in the fence table. This needs SQLAlchemy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

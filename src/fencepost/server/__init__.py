@@ -12,8 +12,6 @@ when the last of them exits, even by SIGKILL. Its data stays on disk.
 ``installation`` describe the data folder, and ``backup`` and ``restore`` copy it.
 """
 
-from __future__ import annotations
-
 from fencepost.server.binary import find_binary
 from fencepost.server.launcher import EmbeddedServer, start
 

@@ -11,8 +11,6 @@ accept an RDB snapshot as its content. The manifest also holds the remembered se
 folder and of the server's folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -10,8 +10,6 @@ The directory contains:
 - ``server.log`` and the server's ``appendonlydir``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

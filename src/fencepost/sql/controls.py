@@ -1,7 +1,5 @@
 """Experiments that show whether the database or a change caused an error. They leave no data."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Statements and transaction settings that differ between SQLite, PostgreSQL and MySQL."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ A flusher obtains a token when it reads a batch and stores it here in the transa
 batch. A flusher that was paused in between finds a higher token and writes nothing.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -16,12 +16,10 @@ were already saved, which reappear when a failover restores an older journal. Th
 per shard in ``fencepost_fence`` and one row per key ever written in ``fencepost_saved``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from sqlalchemy import BigInteger, Column, Connection, Engine, Table, select, update
 lazy from sqlalchemy.ext.asyncio import AsyncEngine
@@ -34,10 +32,7 @@ from fencepost.sql import controls, dialects, fence, migrations
 from fencepost.sql.transactions import transact, transact_async
 from fencepost.sql.types import exact_string
 from fencepost.sql.user_code import save_many
-
-if TYPE_CHECKING:
-    from fencepost.journal.protocol import ShardId
-
+lazy from fencepost.journal.protocol import ShardId
 
 _SEQUENCE_BITS: Final = 32  # The bits of a version below its epoch.
 

@@ -8,8 +8,6 @@ PostgreSQL does not count the time in which a statement or its result is only pa
 MySQL and MariaDB, the limit of a ``save_many`` ends just before its ``COMMIT``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -13,8 +13,6 @@ one site if the caller's search path has both, or if they share no table. Any ot
 because a guess would repeat or lose an effect.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple

@@ -4,18 +4,17 @@ The function takes a plain ``Connection``, so sync and async engines share it. I
 effects outside the transaction, because it is called again after a deadlock or a lost connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
+lazy from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.sql_limits import Watched
@@ -24,9 +23,6 @@ from fencepost._libraries.sqlalchemy import undocumented
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.sql import dialects, failures
 from fencepost.sql.connections import engines
-
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 type Work[T] = Callable[[Connection], T]
 type _AsyncWork[T] = Callable[[AsyncConnection], Awaitable[T]]

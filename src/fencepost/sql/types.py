@@ -3,8 +3,6 @@
 Each one produces the plain SQLAlchemy type on SQLite and PostgreSQL and corrects a MySQL default.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import DateTime, LargeBinary, String, Text

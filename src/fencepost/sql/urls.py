@@ -4,8 +4,6 @@ Options in a URL belong to its driver, so that driver is tried first, even if it
 driver for the same database is used if the URL names none, or names one that cannot be used.
 """
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from collections.abc import Callable, Iterator

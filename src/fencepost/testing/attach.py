@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import asyncio
 
 # ruff: noqa: SLF001

@@ -1,7 +1,5 @@
 """SQLite databases for tests, with WAL and foreign keys but without fsync."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

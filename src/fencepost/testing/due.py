@@ -5,8 +5,6 @@ changing a clock. It stops at each due job, so retries and follow-up jobs run wh
 Result TTLs, absolute expiry times and schedules are not affected; test a schedule with ``preview``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from fencepost._core.port import run_sync

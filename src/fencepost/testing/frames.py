@@ -1,7 +1,5 @@
 """Split a RESP byte stream into frames without decoding their values."""
 
-from __future__ import annotations
-
 import hiredis
 
 

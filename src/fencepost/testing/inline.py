@@ -8,8 +8,6 @@ A native async job runs in another thread under ``DueJobs``, and on the test's e
 ``AsyncDueJobs``. A sync job blocks that loop, except in Django.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

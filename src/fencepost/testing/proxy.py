@@ -11,26 +11,22 @@ traffic instead of sleeping::
         proxy.release("reply")
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self
 from urllib.parse import quote
+lazy import ssl
 
 from fencepost._core import platforms
 from fencepost.errors import Refused
 from fencepost.testing.frames import parse_request, split
 from fencepost.wire.address import parse_url
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Awaitable, Callable
 
 Direction = Literal["request", "reply"]
 Action = Literal["cut", "half", "drop"]

@@ -6,8 +6,6 @@ list them, so the objects are found on the heap. ``attach.reopen`` then rebuilds
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A temporary server without persistence that the explorer may flush at any time."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The address of a server, and the endpoints that return the address of a primary."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

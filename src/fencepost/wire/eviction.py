@@ -5,8 +5,6 @@ identify its feature. ``maxmemory`` is not consulted, because a managed server c
 that it does not report.
 """
 
-from __future__ import annotations
-
 import re
 from contextvars import ContextVar
 from functools import partial

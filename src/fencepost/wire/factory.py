@@ -1,26 +1,23 @@
 """Choose the transport for an endpoint once, so that calls never check the topology."""
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TYPE_CHECKING
 
+from fencepost import _lazy
 from fencepost.wire.aio.server import AsyncServer
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.push.tracking import InvalidationListener, Tracker
 from fencepost.wire.sync.server import SyncServer
+lazy from fencepost._core.port import Port
+lazy from fencepost.observe import Hook
+lazy from fencepost.wire.address import Endpoint
+lazy from fencepost.wire.cluster.tracking import Trackers
+lazy from fencepost.wire.health import Health
+lazy from fencepost.wire.options import WireOptions
+lazy from fencepost.wire.sharing import Peers
+lazy from fencepost.wire.transport import AsyncTransport, Transport
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from fencepost._core.port import Port
-    from fencepost.observe import Hook
-    from fencepost.wire.address import Endpoint
-    from fencepost.wire.cluster.tracking import Trackers
-    from fencepost.wire.health import Health
-    from fencepost.wire.options import WireOptions
-    from fencepost.wire.sharing import Peers
-    from fencepost.wire.transport import AsyncTransport, Transport
+__dir__ = _lazy.imported_names(globals())
 
 
 def open_async(

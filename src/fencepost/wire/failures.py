@@ -1,7 +1,5 @@
 """Errors shared by the sync and async transports. Each states whether the request was applied."""
 
-from __future__ import annotations
-
 import ssl
 from typing import Final
 

@@ -5,8 +5,6 @@ enough answers. The remaining calls finish in the background, within their timeo
 at a time go to a server that is known to be down; the others fail immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

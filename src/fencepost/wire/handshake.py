@@ -5,8 +5,6 @@ policy and clock. It refuses a server that cannot run fencepost's scripts. Apart
 SELECT, the steps have fallbacks for servers that restrict commands.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Awaitable, Callable

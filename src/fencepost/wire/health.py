@@ -14,8 +14,6 @@ The same thread closes the connections of a past burst, because an idle process 
 Probes run about five times a second. A connection is surplus when it has not been needed for 10 s.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

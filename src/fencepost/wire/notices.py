@@ -1,7 +1,5 @@
 """Warnings about configuration, which every new connection would otherwise repeat."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from itertools import count

@@ -5,8 +5,6 @@ are safe to repeat and to reorder. They are merged, so an outage needs a bounded
 ``Health.owe()`` queues them, and its thread applies them.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Hashable, Mapping

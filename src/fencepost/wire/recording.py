@@ -4,8 +4,6 @@ A recording wraps the transports' methods while it is open, so it costs nothing 
 covers read commands such as GET, which means one per cache read, and not keys that scripts touch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -1,7 +1,5 @@
 """Encode commands, parse replies, and turn error replies into exceptions."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

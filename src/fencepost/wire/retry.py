@@ -5,8 +5,6 @@ or if it is marked as safe to resend. Once one attempt may have been applied, no
 claim that nothing was, so the call ends with that attempt's ``OutcomeUnknown``.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from time import monotonic
 from typing import Any, Final

@@ -10,8 +10,6 @@ and disconnects at the first announcement, so a frozen sentinel delays nothing. 
 again after each subscription, because it may have missed an announcement.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -7,8 +7,6 @@ the pools that carry the client's requests. A refusal is an outage only if there
 A refused pool tries to grow again after 5 s.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field

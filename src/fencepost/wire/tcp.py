@@ -4,8 +4,6 @@ A host name can resolve to several addresses, some of which never answer, so eac
 share of the timeout. asyncio's ``happy_eyeballs_delay`` is not an option because uvloop lacks it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

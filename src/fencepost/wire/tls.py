@@ -1,7 +1,5 @@
 """Build a TLS context from a URL's options, and rebuild it when its certificates are renewed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl

@@ -1,7 +1,5 @@
 """The interfaces through which calls reach a single server or a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator, Sequence

@@ -5,8 +5,6 @@ rejects all writes, as when it cannot save, takes none. Connections report both,
 and their health checks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fencepost._core.aio import clock

@@ -4,8 +4,6 @@ A badly escaped password can end up in any part of a URL. Errors therefore name 
 wrong without quoting it, and are never chained to an exception that does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ active language into another thread. ``own_thread`` keeps a flusher's task out o
 transactions. ``tenants`` finds the tenant of a call. ``undocumented`` holds the private attributes that they use.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

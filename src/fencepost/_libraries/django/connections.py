@@ -4,8 +4,6 @@ Django closes connections at the end of a request. A worker thread or a leader h
 connections would stay open even after they break.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

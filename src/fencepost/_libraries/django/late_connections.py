@@ -9,8 +9,6 @@ Behind sync middleware, asgiref refuses such queries. Sent to the request's thre
 with it, or read the schema that the middleware has restored. So a later caller loads in its own request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -7,8 +7,6 @@ changes of all writers. Elsewhere they would share one thread, whose broken conn
 The thread closes its connections and ends after the call, so a flusher's task holds none while idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -9,8 +9,6 @@ With asgiref 3.8, an async background refresh sees its request's later changes, 
 ``override()``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable

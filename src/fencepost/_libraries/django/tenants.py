@@ -8,8 +8,6 @@ As with Django's own backends, a call waits for that thread. It sends nothing if
 meanwhile, and deadlocks if a sync view waits for it through ``run_coroutine_threadsafe()``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

@@ -6,8 +6,6 @@ list no ``atomic()`` blocks.
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

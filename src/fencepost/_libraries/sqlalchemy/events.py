@@ -5,8 +5,6 @@ of the process through all of those events. The events of dialects, pools and se
 them reports each begin and end, so four methods of the transaction class are wrapped.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, Final

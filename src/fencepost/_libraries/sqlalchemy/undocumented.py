@@ -7,8 +7,6 @@ Check this module when SQLAlchemy is updated.
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection
 from typing import Any, Final, cast

@@ -6,8 +6,6 @@ For a union, that is the first class that fits. A sync session loads the attribu
 and any other incomplete row is refused.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import decimal
 import enum

@@ -15,8 +15,6 @@ A commit answers for an edit if it could have saved the original row:
 A session's ``identity_map`` stands for the session, because ``close()`` replaces it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from contextvars import ContextVar

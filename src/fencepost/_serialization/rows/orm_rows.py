@@ -3,8 +3,6 @@
 SQLAlchemy is imported only after the application has passed one of its rows or classes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import operator

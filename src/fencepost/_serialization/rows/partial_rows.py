@@ -3,8 +3,6 @@
 A ``state`` is SQLAlchemy's ``InstanceState`` of a row.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Iterable

@@ -11,8 +11,6 @@ value in between.
 
 # ruff: noqa: SLF001 - The members are private because users' caches inherit them.
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

@@ -24,8 +24,6 @@ Reads from replicas follow these rules:
 Other processes can return the previous value for up to ``lag`` seconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

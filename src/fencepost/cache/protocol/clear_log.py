@@ -9,8 +9,6 @@ the server's time in microseconds, a space, and the scope as JSON. An empty scop
 ``lua/_log_clear.lua`` writes it.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

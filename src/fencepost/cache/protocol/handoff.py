@@ -13,8 +13,6 @@ Each process converts its times to the server's clock, and rounds towards refusi
 avoids duplicate loads. Ordinary reads never look at these keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

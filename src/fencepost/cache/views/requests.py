@@ -9,8 +9,6 @@ The server stores when a key changed, but not who changed it. This process there
 changes finished. A change that is certainly later than that note came from another process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

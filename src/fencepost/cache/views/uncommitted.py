@@ -1,7 +1,5 @@
 """Explains why a transaction's loads are not cached. It names tables and attributes, but no values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -4,8 +4,6 @@ A lease protects a load from the changes that follow it. A loader that uses its 
 can read data from before the lease, or data that is never committed. A ``SourceView`` reports both.
 """
 
-from __future__ import annotations
-
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable

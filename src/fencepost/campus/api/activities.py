@@ -1,7 +1,5 @@
 """The API for activities and their likes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from datetime import UTC, datetime
 from typing import Any, Final

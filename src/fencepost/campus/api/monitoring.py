@@ -1,12 +1,11 @@
 """The API for operators: health, metrics and hot keys."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.responses import Response
+lazy from starlette.requests import Request
 
 from fencepost.campus import health
 from fencepost.campus.api import schemas
@@ -14,11 +13,7 @@ from fencepost.campus.api.operations import JsonResponse, Operation, Success
 from fencepost.campus.problems import Problem
 from fencepost.campus.web.forms import page_limit
 from fencepost.campus.web.request import campus_of
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-
-    from fencepost.campus.service import Campus
+lazy from fencepost.campus.service import Campus
 
 
 async def hot_report(campus: Campus, limit: int) -> schemas.Hot:

@@ -1,7 +1,5 @@
 """The list of all API operations, and the OpenAPI document generated from it."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Declares API operations once, for both the router and the OpenAPI document."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The API for seats and reminders, and for erasing their user."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Signed sessions and their secret, CSRF tokens and the access token."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import hmac

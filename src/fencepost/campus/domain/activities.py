@@ -1,7 +1,5 @@
 """Synchronous SQL access to activities. Call it from a worker thread."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

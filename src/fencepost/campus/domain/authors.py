@@ -1,21 +1,17 @@
 """The authors of activities, and the blocks that stop them from posting."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from sqlalchemy import delete, or_, select
+lazy from sqlalchemy import Connection, Engine
 
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.tables import activities, once, reminders, seats
 from fencepost.sql.dialects import insert_if_absent
 from fencepost.sql.transactions import transact
-
-if TYPE_CHECKING:
-    from sqlalchemy import Connection, Engine
 
 _LIST_LIMIT: Final = 100
 _ADDRESS: Final = re.compile(r"\S@\S")

@@ -4,17 +4,17 @@ The board reads counts and each member's own part through caches, and leaves the
 down. Booking a seat never relies on these caches.
 """
 
-from __future__ import annotations
-
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from sqlalchemy import delete, func, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
+lazy from sqlalchemy import Connection, Engine, Executable
 
 from fencepost._core.keys import cache_keys, cache_prefix
 from fencepost._core.text import printable
@@ -27,14 +27,8 @@ from fencepost.campus.logs import first_line, log
 from fencepost.errors import FencepostError
 from fencepost.sql.dialects import upsert
 from fencepost.sql.transactions import transact
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from sqlalchemy import Connection, Engine, Executable
-
-    from fencepost import AsyncClient
-    from fencepost.cache import AsyncCache
+lazy from fencepost import AsyncClient
+lazy from fencepost.cache import AsyncCache
 
 COUNTS_TTL: Final = 5.0
 """How long the board can miss an expired hold, or a booking made while Redis was down."""

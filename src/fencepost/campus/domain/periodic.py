@@ -11,8 +11,6 @@ After downtime, only the latest missed period is run. A new installation starts 
 which its first leader is elected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections import Counter
@@ -20,7 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, func, insert, select
 from sqlalchemy.exc import SQLAlchemyError
@@ -33,13 +31,11 @@ from fencepost.campus.settings import YEAR
 from fencepost.errors import FencepostError, FenceRefused, LeaseLost
 from fencepost.sql.guards import forget_done, once, pass_gate
 from fencepost.sql.transactions import reading, transact
-
-if TYPE_CHECKING:
-    from fencepost import AsyncClient
-    from fencepost.campus.metrics.registry import Metrics
-    from fencepost.campus.settings import Settings
-    from fencepost.election import AsyncTerm, Leader
-    from fencepost.likes import AsyncLikes
+lazy from fencepost import AsyncClient
+lazy from fencepost.campus.metrics.registry import Metrics
+lazy from fencepost.campus.settings import Settings
+lazy from fencepost.election import AsyncTerm, Leader
+lazy from fencepost.likes import AsyncLikes
 
 ELECTION: Final = "campus"
 GATE: Final = "campus:duties"

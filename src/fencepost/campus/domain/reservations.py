@@ -6,17 +6,16 @@ makes an outdated job harmless. If Redis loses a job, a periodic sweep finds the
 SQL.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
+lazy from sqlalchemy import Connection, Engine
 
 from fencepost._core.aio import run_to_completion
 from fencepost._core.background import BackgroundTask, FailureLog
@@ -28,12 +27,8 @@ from fencepost.campus.problems import Problem
 from fencepost.errors import FencepostError
 from fencepost.jobs import Backoff, Cancel, Snooze, outbox
 from fencepost.sql.transactions import reading, transact
-
-if TYPE_CHECKING:
-    from sqlalchemy import Connection, Engine
-
-    from fencepost import AsyncClient
-    from fencepost.jobs import AsyncWorker
+lazy from fencepost import AsyncClient
+lazy from fencepost.jobs import AsyncWorker
 
 _WAIT: Final = 2.0
 SWEEP_INTERVAL: Final = 3.0

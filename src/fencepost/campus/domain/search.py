@@ -3,8 +3,6 @@
 The comparison runs in Python, because the databases have no such collation in common.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from typing import Final

@@ -8,8 +8,6 @@ A release compares the hold id in its DELETE statement. It cannot remove a seat 
 confirmed, or cancelled and held again.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass

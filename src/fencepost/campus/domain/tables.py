@@ -3,24 +3,19 @@
 The flusher maintains ``like_count``. Pages never display it, because it lags behind the cache.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.types import TypeDecorator
+lazy from sqlalchemy.engine.interfaces import Dialect
 
 from fencepost.errors import Refused
 from fencepost.sql import migrations, urls
 from fencepost.sql.types import MYSQL, TIMESTAMP, exact_string
 from fencepost.sql.urls import switch_to_wal
-
-if TYPE_CHECKING:
-    from sqlalchemy.engine.interfaces import Dialect
-
-    from fencepost.campus.settings import Settings
+lazy from fencepost.campus.settings import Settings
 
 USER_MAX = 64
 TEXT_MAX = 200

@@ -1,7 +1,5 @@
 """The metrics that campus serves at ``/metrics``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path

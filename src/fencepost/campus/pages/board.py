@@ -6,8 +6,6 @@ A like form sends the desired state (``liked=1`` or ``0``) and never a toggle, s
 retry or a stale page does no harm.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The pages for seats and reminders."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final

@@ -1,15 +1,15 @@
 """Signing in and out."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import unicodedata
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.responses import RedirectResponse, Response
+lazy from starlette.requests import Request
 
 from fencepost.campus.pages.board import SIGN_IN_REASONS, render_board, show_gone
 from fencepost.campus.problems import Problem
@@ -28,15 +28,9 @@ from fencepost.campus.web.request import (
     resume,
 )
 from fencepost.errors import UnknownItem
+lazy from fencepost.campus.auth.oidc import Provider
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from starlette.requests import Request
-
-    from fencepost.campus.auth.oidc import Provider
-
-    Handler = Callable[[Request], Awaitable[Response]]
+type Handler = Callable[[Request], Awaitable[Response]]
 
 _NEXT_PAGES: Final = {
     "/activities/{id}/calendar.ics": "/activities/{id}",

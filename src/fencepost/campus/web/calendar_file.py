@@ -1,7 +1,5 @@
 """Writes an activity as an iCalendar file. Import it on first use, because icalendar is optional."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Final
 from uuid import NAMESPACE_URL, uuid5

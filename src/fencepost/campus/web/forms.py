@@ -1,7 +1,5 @@
 """Input validation. Invalid input raises a 422 problem that names every invalid field."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import unicodedata

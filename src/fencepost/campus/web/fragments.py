@@ -5,23 +5,18 @@ needs invalidating. Its template cannot reach the session, the clock or the time
 environment for fragments has none of them. The only value that is filled in later is the CSRF token.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import unicodedata
+from collections.abc import Hashable
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import jinja2
 from markupsafe import Markup, escape
 
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-
-    from fencepost.likes import LikeStatus
-
+lazy from fencepost.likes import LikeStatus
 
 MAX_FRAGMENTS: Final = 1024  # A card has about 3 KB.
 _CSRF_PLACEHOLDER: Final = Markup("<csrf>")  # Users' text is escaped, so it never contains "<".

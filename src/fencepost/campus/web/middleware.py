@@ -4,26 +4,20 @@ It wraps the whole application, so every response gets the headers and is counte
 reaches a client as a stack trace.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable
 from time import perf_counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.requests import ClientDisconnect, Request
+lazy from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fencepost.campus.api.operations import JSON_TYPE
 from fencepost.campus.problems import Problem, to_problem
 from fencepost.campus.web.paths import route_path
 from fencepost.campus.web.render import is_current_static_url, problem_response
 from fencepost.operations.root_path import set_root_path
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from starlette.types import ASGIApp, Message, Receive, Scope, Send
-
-    from fencepost.campus.service import Campus
-    from fencepost.campus.settings import Settings
+lazy from fencepost.campus.service import Campus
+lazy from fencepost.campus.settings import Settings
 
 BODY_MAX: Final = 64 * 1024  # An activity has 1,400 characters, and an escaped one up to 12 bytes.
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})

@@ -4,16 +4,13 @@ A redirect names its notice in the address, and sets a cookie for it. A page sho
 with that cookie, and deletes the cookie. A shared or reloaded address therefore shows none.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from starlette.requests import Request
+lazy from starlette.responses import Response
 
 from fencepost.campus.auth.sessions import set_cookie
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.responses import Response
 
 DONE: Final = {
     "created": "Your activity is on the board.",

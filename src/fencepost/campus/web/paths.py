@@ -3,15 +3,12 @@
 Code and templates handle paths without the prefix, and add it when they write a link or a header.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote
 
-if TYPE_CHECKING:
-    from starlette.requests import HTTPConnection
-    from starlette.types import Scope
+lazy from starlette.requests import HTTPConnection
+lazy from starlette.types import Scope
 
 # Browsers read "//" and "/\" as the start of another host, and ".." could leave the prefix.
 _LOCAL: Final = re.compile(r"/(?:users/[\w.%~-]+|(?:[\w-]+/)*[\w-]*)(?:[?#][!-~]*)?", re.ASCII)

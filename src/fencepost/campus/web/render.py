@@ -1,17 +1,18 @@
 """Renders autoescaped templates, and formats times in the campus's time zone."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from zoneinfo import ZoneInfo
 
 from markupsafe import Markup
 from starlette.responses import HTMLResponse, Response
+lazy from starlette.requests import Request
 
 from fencepost.campus.domain.authors import public_name
 from fencepost.campus.logs import log
@@ -19,16 +20,9 @@ from fencepost.campus.web import fragments
 from fencepost.campus.web.forms import named_zone
 from fencepost.campus.web.paths import root, route_path
 from fencepost.jobs.cron.expression import zone_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Mapping
-    from zoneinfo import ZoneInfo
-
-    from starlette.requests import Request
-
-    from fencepost.campus.domain.activities import Activity
-    from fencepost.campus.problems import Problem
-    from fencepost.campus.service import Card
+lazy from fencepost.campus.domain.activities import Activity
+lazy from fencepost.campus.problems import Problem
+lazy from fencepost.campus.service import Card
 
 STATIC = Path(__file__).parents[1] / "static"
 VENDORED = Path(__file__).parents[2] / "_core" / "vendored"

@@ -1,7 +1,5 @@
 """Metric definitions and label limits, independent of any monitoring library."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final, Literal, NamedTuple, TypeAlias
 

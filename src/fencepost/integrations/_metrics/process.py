@@ -1,7 +1,5 @@
 """Combines the events and statistics of any number of clients in this process."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Literal, TypeAlias

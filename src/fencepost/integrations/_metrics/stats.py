@@ -1,7 +1,5 @@
 """Metrics that are read from each feature's own statistics, so that hits need no event."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict

@@ -4,8 +4,6 @@ The multiprocess mode of ``prometheus_client`` does not fit, because it excludes
 and leaves files behind for every replaced child.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator

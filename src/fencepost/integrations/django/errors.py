@@ -1,7 +1,5 @@
 """Server failures that both ``except FencepostError`` and ``except redis.RedisError`` catch."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from redis import exceptions as redis

@@ -5,8 +5,6 @@ these functions raise ``ImproperlyConfigured``. A failed statement raises Django
 marks the ``atomic()`` block for rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial

@@ -1,7 +1,5 @@
 """Compare the servers that the settings name, without connecting to them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple

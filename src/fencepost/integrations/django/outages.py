@@ -4,8 +4,6 @@ A call without a fallback still waits, until one such call has been refused for 
 or has got no reply within ``timeout``. The client's health record does the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import monotonic

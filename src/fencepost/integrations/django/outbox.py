@@ -1,7 +1,5 @@
 """Send a job if and only if a Django transaction commits. This needs the ``sql`` extra."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured

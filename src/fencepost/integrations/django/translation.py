@@ -1,7 +1,5 @@
 """Give server failures the classes of ``errors.py``. Only a failure pays for importing redis-py."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

@@ -16,8 +16,6 @@ Sunday. The extensions are ``5/15`` (every 15, starting at 5), ``L`` (last day o
 (last working day), ``FRIL`` (last Friday) and ``FRI#2`` (second Friday).
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 import zoneinfo

@@ -15,8 +15,6 @@ If the server loses its data, a live scheduler continues from its own copy of th
 may then happen twice.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ Equal calls have one digest in every process, whatever the order of their dicts 
 covers what a handler receives, including time zones and exact copies.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Iterable, Sequence

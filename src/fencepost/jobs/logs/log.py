@@ -1,7 +1,5 @@
 """The logger of the jobs package."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from typing import Final

@@ -12,8 +12,6 @@ survives a later job that kills the process. A handler that has spent 5 s on one
 stalled, and only the exit of the process still waits for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -5,8 +5,6 @@ of the application, or another relay that has stalled before its commit. A row t
 deleted now stays in the table for a later round.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final

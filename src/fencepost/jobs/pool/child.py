@@ -5,8 +5,6 @@ normally runs in the main thread too. It moves to a second thread for the durati
 handler, so that its timers and background tasks continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -1,7 +1,5 @@
 """The length-prefixed msgpack messages between the supervisor and a child."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -7,8 +7,6 @@ group. It exits with the child's status.
 This file runs as a script. It uses only the standard library, so that the process stays small.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """Start, use, kill and replace the child processes of one or several workers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

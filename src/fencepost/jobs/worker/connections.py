@@ -1,7 +1,5 @@
 """The connections that the workers of one client share on one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -10,8 +10,6 @@ does not import Django, and is not in the integration, because native jobs use D
 It is frozen: state a further case as a limit in ``docs/reference/rules.md``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import inspect

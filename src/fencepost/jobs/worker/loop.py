@@ -4,8 +4,6 @@ One poll is in flight at a time. Jobs that finish in the meantime are acknowledg
 next poll. Safety does not depend on this module, because the scripts reject stale claims.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """A worker's periodic tasks: it trims the dead set, recovers orphaned jobs and runs its schedules."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter

@@ -5,8 +5,6 @@ it in autocommit mode. No driver lists its connections, so they are found throug
 collector. That costs nothing until a job must be ended, and changes no connection's settings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import gc

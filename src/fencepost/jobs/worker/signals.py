@@ -4,8 +4,6 @@ asyncio raises a task's ``SystemExit`` out of the loop, so it must be caught ins
 Handlers also start tasks implicitly, for example through ``asyncio.gather()``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """One limit on running jobs for the workers of several queues, on one event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -8,8 +8,6 @@ The scout cannot skip ahead, because any job that it has not read may share a la
 therefore grows with the burst, and it reads with plain commands, which cost far less than a script.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Stop a handler at its time limit, find out where it was, and report a blocked event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

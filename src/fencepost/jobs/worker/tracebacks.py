@@ -1,7 +1,5 @@
 """Format the traceback that is stored with a job, and keep the application's lines in it."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -5,8 +5,6 @@ lost to the idle limit has to be repeated, so a drain gets that time back. A hoo
 blocks the event loop, so a cancellation could only discard its finished work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

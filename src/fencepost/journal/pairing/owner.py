@@ -8,8 +8,6 @@ for it for at most the client's timeout. A change that does not wait for its end
 where ``open_now`` protects it. ``LeaseState`` says what counts as a pause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

@@ -8,8 +8,6 @@ One thread renews all leases of a process, when a message on the channel asks fo
 ``Owner.keep`` describes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -3,8 +3,6 @@
 The scripts process them in order, so each caller gets the reply that it would have got alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Iterable, Sequence
 from itertools import islice
 from typing import Final

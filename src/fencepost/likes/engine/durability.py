@@ -6,8 +6,6 @@ caller's own transaction. In that case the like is written behind, and is flushe
 transaction ends, whether it commits or rolls back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Answers reads of statuses: from the cache, from SQL for misses, or through the fallback."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial

@@ -9,8 +9,6 @@ takes another path:
 * A change is answered from such a read, and is applied after the commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

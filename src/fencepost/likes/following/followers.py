@@ -1,7 +1,5 @@
 """The like caches of this process, the writes that concern each, and their ledgers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -12,8 +12,6 @@ refuse to lock an item that a flush has changed since the snapshot. MySQL's fore
 locks, so two transactions that locked an item only at the commit would wait for each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ The statement's own values and criteria cost no query, and cover every row that 
 do not name the values, a SELECT with the same criteria finds them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

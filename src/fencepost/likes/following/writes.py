@@ -4,8 +4,6 @@ The work is done by generators that pause twice. Like caches can share a table, 
 before the first pause, and only then delete rows. The statement runs during the second pause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -8,8 +8,6 @@ The leader polls every 5 s, and sends no SQL for that. A background sweep rests 
 of the time. The next is due after two thirds of ``max_age``, or as soon as an epoch changes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -9,8 +9,6 @@ and it confirms a change by the rules of ``durable.py``. A change is applied in 
 requested, so the claim follows it. Anything unusual is left to the caller's own group commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

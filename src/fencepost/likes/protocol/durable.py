@@ -14,8 +14,6 @@ Four situations look like success and are not:
 Success does not mean that the row stays. The user or another writer may change it at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass, replace

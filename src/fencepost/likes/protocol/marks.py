@@ -5,8 +5,6 @@ must still cancel the dead letter. ``set.lua`` therefore journals even a ``"comm
 has a mark. A surplus mark is harmless. Marks also let the dashboard list dead letters without SQL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reads the statuses of many items: one round trip for the cached ones, and SQL for the others."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

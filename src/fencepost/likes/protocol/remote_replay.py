@@ -5,8 +5,6 @@ request: either one flusher runs it, or the sender withdraws it. A request also 
 flusher that starts later never runs one whose sender died.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final, Literal
 

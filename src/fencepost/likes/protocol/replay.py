@@ -8,8 +8,6 @@ never overrides a newer change by the same user:
 * If it would change nothing in the cache, it is journalled anyway. See ``marks``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 from fencepost._core.iterables import grouped

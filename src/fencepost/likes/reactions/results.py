@@ -1,7 +1,5 @@
 """What a reaction cache returns, and how that is made from the engine's results."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final

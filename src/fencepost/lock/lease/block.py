@@ -8,8 +8,6 @@ block keep working.
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

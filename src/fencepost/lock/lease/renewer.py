@@ -13,8 +13,6 @@ that a collection comes.
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import gc
 import math
 import os

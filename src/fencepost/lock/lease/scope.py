@@ -9,8 +9,6 @@ A ``with`` statement looks up ``__exit__`` before it calls ``__enter__``, and ho
 the statement ends. A weak reference to that result therefore shows whether the statement is running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -21,8 +21,6 @@ A quarantined server whose clock jumps forward votes too early. If a majority lo
 next token depends on clocks. As on one server, only a fencing check stops a paused holder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """The requests that a quorum lock sends to its servers, and the port that sends them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol

@@ -1,11 +1,9 @@
 """The connections that renew leases and receive notifications on every server of a quorum."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fencepost._core.port import run_sync
 from fencepost.lock.protocol import AcquireCleanup, Renewal
@@ -14,11 +12,9 @@ from fencepost.wire.fanout import SyncFanout
 from fencepost.wire.push.subscriber import Subscriber
 from fencepost.wire.sharing import Peers
 from fencepost.wire.sync.server import SyncServer
-
-if TYPE_CHECKING:
-    from fencepost.observe import Hook
-    from fencepost.wire.address import Endpoint
-    from fencepost.wire.options import WireOptions
+lazy from fencepost.observe import Hook
+lazy from fencepost.wire.address import Endpoint
+lazy from fencepost.wire.options import WireOptions
 
 
 class QuorumRenewalTransport:

@@ -1,8 +1,6 @@
 """Support for ``after_restart="wait"``, which treats the client's server as a quorum of one."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Protocol, cast
 
 from fencepost._core.script import Call
 from fencepost._core.sync import SyncPort
@@ -10,10 +8,8 @@ from fencepost.errors import Refused
 from fencepost.lock.context import LockContext
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.fanout import AsyncFanout, SyncFanout
-
-if TYPE_CHECKING:
-    from fencepost.lock.services import LockServices, Services
-    from fencepost.wire.address import Endpoint
+lazy from fencepost.lock.services import LockServices, Services
+lazy from fencepost.wire.address import Endpoint
 
 
 class SingleServerClient(LockContext, Protocol):

@@ -1,7 +1,5 @@
 """Pure functions that turn the replies of a quorum into one outcome."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache
 from typing import Final

@@ -7,8 +7,6 @@ A suspended database accepts the TCP connection at once, and answers when it has
 limit therefore ends an attempt only if the host also ignores a second TCP connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -16,8 +16,6 @@ A slow call sends a keepalive every second, and restores the socket's options wh
 On Windows, the watchdog only reports.
 """
 
-from __future__ import annotations
-
 import _socket
 import asyncio
 import contextlib

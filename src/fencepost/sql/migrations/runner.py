@@ -5,8 +5,6 @@ the lock. The database releases the lock if its holder dies. On SQLite and Postg
 one transaction. On MySQL the next upgrade repeats the revision that was interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib
@@ -14,22 +12,22 @@ import io
 import logging
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.schema import CreateTable, SchemaItem
+lazy from alembic.operations import Operations
+lazy from sqlalchemy.ext.asyncio import AsyncEngine
 
+from fencepost import _lazy
 from fencepost._core.sql_limits import Watched
 from fencepost.errors import Refused, Unavailable
 from fencepost.sql import dialects, failures
 from fencepost.sql.connections import engines
 from fencepost.sql.migrations.schema import Schema, SchemaStatus, database_schema
 
-if TYPE_CHECKING:
-    from alembic.operations import Operations
-    from sqlalchemy.ext.asyncio import AsyncEngine
-
+__dir__ = _lazy.imported_names(globals())
 
 log = logging.getLogger("fencepost.sql")
 

@@ -1,7 +1,5 @@
 """A versioned group of tables, and its state in a database. Reading the state needs no Alembic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property

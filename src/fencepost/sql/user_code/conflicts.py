@@ -6,8 +6,6 @@ flush therefore fails with such an error even if the application has caught it. 
 a lost connection.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ that is gone. A statement without effect therefore fails only in these cases:
 3. Row-level security may hide the row, and the transaction has written nothing else for the value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -22,7 +20,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.engine import ExceptionContext
@@ -34,9 +32,7 @@ from fencepost.sql import controls, dialects, failures, idle
 from fencepost.sql.connections import connecting
 from fencepost.sql.transactions import Work, transact, transact_async
 from fencepost.sql.user_code.allowance import Allowance, IdleTimeout
-
-if TYPE_CHECKING:
-    from fencepost._core.port import Port
+lazy from fencepost._core.port import Port
 
 _current: Final[ContextVar[SaveWatch | None]] = ContextVar("fencepost_save", default=None)
 _NAME: Final = r'(?:"[^"%]+"|\w+)'

@@ -8,8 +8,6 @@ guards those of ``override_settings`` without it.
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

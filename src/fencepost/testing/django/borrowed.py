@@ -3,8 +3,6 @@
 They bypass Django's cursors, so ``assertNumQueries`` does not count them.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

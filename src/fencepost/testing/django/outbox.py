@@ -1,7 +1,5 @@
 """Deliver the outbox rows of a ``TestCase``, which no relay sees because it never commits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

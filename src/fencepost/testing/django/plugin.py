@@ -4,8 +4,6 @@ Enable it with ``addopts = -p fencepost.testing.django.plugin``. It isolates bef
 the tests, so it also covers imports, migrations and class-level data.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """A test runner that isolates a whole Django project, without changes to its test classes."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

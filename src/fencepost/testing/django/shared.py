@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -4,8 +4,6 @@ States of the server, the cells and the actors are interned as integer ids. Each
 executed once, on the real server or coroutine, and then memoized.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Explore a scenario as a state graph, or replay one of its schedules."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib.util

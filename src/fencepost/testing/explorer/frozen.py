@@ -6,8 +6,6 @@ evaluation stack, such as the iterator of a ``for`` loop, as well as the locals.
 compared by identity, which merges fewer states but never merges different objects.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import gc

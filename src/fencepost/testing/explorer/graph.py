@@ -3,8 +3,6 @@
 Each state is visited once, and the first violation found has a shortest schedule.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 from collections import deque

@@ -4,8 +4,6 @@ Because actors are not rebuilt and their scripts are not sandboxed, these runs a
 independent check of the graph search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple

@@ -7,8 +7,6 @@ writes a key that the other accesses. Scripts declare their keys, and the sandbo
 declarations.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Hashable

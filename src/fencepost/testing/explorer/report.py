@@ -1,7 +1,5 @@
 """Results and progress of an exploration."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ makes each step a pure function that the explorer can memoize. The wrapper simul
 reduction both rely on the declarations.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from importlib import resources

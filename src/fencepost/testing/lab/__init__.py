@@ -12,8 +12,6 @@ Each ``Story`` runs one race against a common design, a common fix and fencepost
 ``peers`` runs other libraries. ``terminal`` and ``page`` show the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fencepost.testing.lab.stories import STORIES

@@ -1,7 +1,5 @@
 """Render lab results as a self-contained HTML page."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from importlib import resources

@@ -1,7 +1,5 @@
 """Define a race demonstration, run it, and record the state after each step."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """Print lab results in a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import cycle
 

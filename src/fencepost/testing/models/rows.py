@@ -17,15 +17,11 @@ The model has no INSERT or DELETE. Where PostgreSQL would abort a deadlocked tra
 explorer reports the deadlock. The tests compare the model with a real PostgreSQL server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from fencepost.errors import FencepostError
-
-if TYPE_CHECKING:
-    from fencepost.testing.sim.port import SimPort
+lazy from fencepost.testing.sim.port import SimPort
 
 READ_COMMITTED: Final = "READ COMMITTED"
 REPEATABLE_READ: Final = "REPEATABLE READ"

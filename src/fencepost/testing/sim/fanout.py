@@ -1,7 +1,5 @@
 """Simulated fan-out to the servers of a quorum, with one step per request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

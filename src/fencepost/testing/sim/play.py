@@ -1,7 +1,5 @@
 """Run several protocols on a real server in a scripted interleaving."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

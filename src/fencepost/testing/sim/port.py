@@ -5,8 +5,6 @@ decides when the step runs and whether it fails. Tokens, random numbers and cloc
 deterministic, so the same decisions always give the same run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The input of an exploration: actors, environment events, faults and checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -9,8 +9,6 @@ timer checks the oldest. Each part of a large reply restarts the deadline of its
 Other requests behind it fail in time. The connection is then retired, so that later ones take another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

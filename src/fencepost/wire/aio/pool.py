@@ -4,8 +4,6 @@ The connection carries a bounded number of unanswered requests. Callers beyond t
 order of arrival. An admitted caller holds a permit until it has sent its request or given up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

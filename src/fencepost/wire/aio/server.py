@@ -5,8 +5,6 @@ The fast path encodes a call, sends it and awaits one future. Everything else go
 do not delay small calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import warnings

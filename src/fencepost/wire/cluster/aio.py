@@ -1,7 +1,5 @@
 """Async transport for a cluster, with one ``AsyncServer`` per node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any

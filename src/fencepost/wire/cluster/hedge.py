@@ -6,8 +6,6 @@ on those alone. That is safe because a removal can be repeated. Only the origina
 and the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, cast

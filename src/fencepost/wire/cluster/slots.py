@@ -5,8 +5,6 @@ a stale map costs a round trip and never causes a wrong result. Any redirect or 
 map in the background. See https://valkey.io/topics/cluster-spec/.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from binascii import crc_hqx

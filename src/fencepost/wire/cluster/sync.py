@@ -1,7 +1,5 @@
 """Sync transport for a cluster, with one ``SyncServer`` per node."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from time import monotonic

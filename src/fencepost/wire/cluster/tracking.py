@@ -5,8 +5,6 @@ clears the near cache. Changes on a primary that is not in the slot map yet are 
 next reload of the map. The near cache's TTL bounds the staleness in that case.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 from time import monotonic

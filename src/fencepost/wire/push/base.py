@@ -4,8 +4,6 @@ Only that thread uses the socket, because a TLS socket must not be shared betwee
 threads queue their work and call ``_wake()``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

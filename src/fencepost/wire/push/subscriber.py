@@ -4,8 +4,6 @@ A message is only a hint: it can be lost or repeated, so waiters also poll. Afte
 waiters are notified, because they may have missed a message.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from time import monotonic

@@ -5,8 +5,6 @@ them on ``__redis__:invalidate``, so one connection subscribes and a second one 
 with REDIRECT. Neither is notified if the other closes, so both get heartbeats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from time import monotonic
 from typing import Any, Final, Protocol

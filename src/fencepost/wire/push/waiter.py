@@ -1,7 +1,5 @@
 """Wait for a pub/sub message, and fall back to polling while there is no subscription."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

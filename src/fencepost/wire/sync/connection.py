@@ -7,8 +7,6 @@ Timeouts use poll(), which Python resumes with the remaining time after a signal
 save a system call, but it restarts after each signal and so never expires under a periodic timer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -8,8 +8,6 @@ Servers limit connections, so the pool closes those that it has not needed for a
 The pool is also exhausted while the server refuses further connections. See ``wire.sharing``.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -4,8 +4,6 @@ The fast path takes an idle connection, sends the call and reads its reply. Ever
 through ``retry``, which ends within the call timeout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

@@ -5,8 +5,6 @@
 - ``sqlalchemy`` has the views, which read those records.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable

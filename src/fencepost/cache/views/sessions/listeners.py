@@ -9,8 +9,6 @@ The listeners also run for code that uses no cache, so a changed interface must 
 Every session then counts as a writer, and so bypasses the cache.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -1,7 +1,5 @@
 """What one loader does with SQLAlchemy. The listeners report to its observer."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

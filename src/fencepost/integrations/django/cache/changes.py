@@ -1,7 +1,5 @@
 """The keys that remember for a while when an entry last changed, and the entries that they cover."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final

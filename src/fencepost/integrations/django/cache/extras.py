@@ -1,7 +1,5 @@
 """The methods that django-redis adds for expiry, key patterns, locks, raw access, sets and hashes."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import math
@@ -11,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from django.conf import settings
 from django.utils.module_loading import import_string
@@ -27,10 +25,7 @@ from fencepost.integrations.django.cache.protocol import MISSING
 from fencepost.lock import Lease, Lock
 from fencepost.lock.lease.scope import statement_scope, tracked_exit
 from fencepost.port import Port, command, run_sync
-
-if TYPE_CHECKING:
-    from fencepost.integrations.django.cache.raw import RawAccess
-
+lazy from fencepost.integrations.django.cache.raw import RawAccess
 
 _IN_PYTHON: Final[dict[str, Any]] = {
     "SDIFF": set.difference,

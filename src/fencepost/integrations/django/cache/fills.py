@@ -4,8 +4,6 @@ The threads and tasks of a request share their misses. Outside a request, a task
 its parent, and keeps its later ones to itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Collection

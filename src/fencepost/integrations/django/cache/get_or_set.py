@@ -17,8 +17,6 @@ that record. Waiters that a change has outdated in this way share one load throu
 As in ``fencepost.cache``, a caller waits for at most two loads that are not stored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import pkgutil

@@ -5,8 +5,6 @@ Each entry here is therefore one plain Redis string. It contains either a value 
 ``L`` and a random token. Reads treat a marker as a miss, and ``get_or_set`` explains its purpose.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Any, Final, Literal, TypeAlias

@@ -1,7 +1,5 @@
 """A redis-py client for the server of a cache alias."""
 
-from __future__ import annotations
-
 import functools
 import socket
 from collections.abc import Callable

@@ -5,8 +5,6 @@ empty ``UnreadSession`` instead. That request is anonymous, but the cookie stays
 never stores the placeholder over the real session.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The methods that django-redis adds for sorted sets."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
 from itertools import batched

@@ -5,9 +5,8 @@ Processes that still run the old settings see only the old cache. It therefore a
 always go to both caches, the old one first.
 """
 
-from __future__ import annotations
-
 # ruff: noqa: SLF001
+import builtins
 import contextlib
 import functools
 import math
@@ -140,10 +139,10 @@ class TransitionCache(BaseCache):
         run_sync(self.new._io.run(command("SET", self._flag, 1, resend=True)))
         return len(copied), skipped
 
-    def _new_keys(self) -> set[str]:
+    def _new_keys(self) -> builtins.set[str]:
         return set(self.new._stored_keys(f"{self.new._prefix}*"))
 
-    def _left_behind(self, *, has_tenants: bool) -> set[str]:
+    def _left_behind(self, *, has_tenants: bool) -> builtins.set[str]:
         """Return the Redis keys of other tenants that only the old cache has. No switch copies them."""
         source = self.source
         if not source.listable:

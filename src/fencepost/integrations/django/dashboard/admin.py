@@ -1,7 +1,5 @@
 """Serve the dashboard's pages from a view of the admin, under WSGI or ASGI."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """A model without a table, which gives the dashboard its link in the admin and its permissions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models

@@ -5,8 +5,6 @@ The project's database backend opens each connection, so credentials, session se
 They stay open, so PostgreSQL needs ``dropdb --force`` while a site runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import math

@@ -1,7 +1,5 @@
 """What ``get_or_set`` needs to know about a caller that waits for another's load."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 
 from fencepost.cache.views.view import SourceView

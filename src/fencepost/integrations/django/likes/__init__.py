@@ -3,8 +3,6 @@
 ``api`` has the classes, which share ``base``. ``store`` saves to ``tables``.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.core.exceptions import ImproperlyConfigured

@@ -1,7 +1,5 @@
 """What the like and reaction APIs for Django models share."""
 
-from __future__ import annotations
-
 # Django documents Model._meta and Model._state as public API.
 # ruff: noqa: SLF001
 import contextlib
@@ -10,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import sync_to_async
 from django.core.paginator import Page
@@ -46,8 +44,8 @@ if TYPE_CHECKING:
 
 _NO_LIKES: Final = LikeStatus(False, 0)
 
-Item: TypeAlias = "Id | models.Model"
-User: TypeAlias = "Id | models.Model | AnonymousUser"
+type Item = Id | models.Model
+type User = Id | models.Model | AnonymousUser
 
 _PROBE_DELAYS: Final = (0, 0.01, 0.02, 0.04, 0.08)  # A flush releases its locks within this time.
 

@@ -1,7 +1,5 @@
 """Decide when a mail leaves, and whether a worker or its caller sends it."""
 
-from __future__ import annotations
-
 import copy
 import logging
 from collections.abc import Callable, Iterable

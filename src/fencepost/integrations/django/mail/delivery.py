@@ -1,7 +1,5 @@
 """The task that delivers a queued mail. Stored jobs name it by its path."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

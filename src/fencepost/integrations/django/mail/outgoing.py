@@ -1,7 +1,5 @@
 """A mail with the state of its request, and the backend that delivers it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import tzinfo
 from typing import Any, Final

@@ -3,8 +3,6 @@
 A sealed value is a Fernet token of a compressed pickle.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import pickle

@@ -1,7 +1,5 @@
 """Finds the commands that this app's commands of the same name extend."""
 
-from __future__ import annotations
-
 import os
 from itertools import dropwhile
 from typing import Any

@@ -5,8 +5,6 @@ A worker that lost its claim therefore cannot overwrite its successor. The statu
 value always come from the queue, which accepts only the current claim's outcome.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ loop, getting the GIL back takes milliseconds, so a flush that works row by row 
 Each statement here runs in one step and, except for ``rows_of``, returns at most one row.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Examines what only the database can show: privileges, indexes, counts and MySQL's settings."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """Gives a new like the time that the application's own INSERT would give it."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Sequence

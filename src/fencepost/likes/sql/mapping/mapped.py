@@ -1,7 +1,5 @@
 """Reads ids from the objects of SQLAlchemy's ORM."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import Column, inspect

@@ -4,18 +4,14 @@ With inheritance, several classes keep their counts in one table, and each can h
 own. A store sees only its own like rows, so its recount would erase the likes of the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy import Column, ColumnElement, Connection, Select, and_, exists, select, true
+lazy from sqlalchemy.orm import Mapper
 
 from fencepost.likes.sql.mapping.ids import rows_in
 from fencepost.likes.store import Id
-
-if TYPE_CHECKING:
-    from sqlalchemy.orm import Mapper
 
 
 class Ownership:

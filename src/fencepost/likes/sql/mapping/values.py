@@ -1,7 +1,5 @@
 """Values of a new like that depend on its item or its user, such as a thread or a tenant."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

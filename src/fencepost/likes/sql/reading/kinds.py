@@ -1,7 +1,5 @@
 """The reads that return kinds. Each shows the larger of its rows and its own count column."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Keyset pagination of likes, or of the reactions of one kind, newest first."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias, cast

@@ -1,7 +1,5 @@
 """The read-only transactions of a like store."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final

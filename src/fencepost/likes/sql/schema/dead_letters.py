@@ -7,8 +7,6 @@ A change may have been rejected for a character that this table cannot receive e
 value is stored in an ASCII spelling, so a lookup by id tries both spellings.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Read a like shard's row in the fence table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sqlalchemy import Connection, case, select, update

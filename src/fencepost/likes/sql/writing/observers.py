@@ -6,8 +6,6 @@ batch's earlier rows, and a trigger would see its later ones. Likes keep a state
 A trigger can also keep the count, so a statement that writes both a like and its count rules one out.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import sqlalchemy as sa

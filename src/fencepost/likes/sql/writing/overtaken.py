@@ -5,8 +5,6 @@ taken them back. After a move to another server they were never saved. Nothing t
 so each change that the rows do not show becomes a dead letter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sqlalchemy import Connection

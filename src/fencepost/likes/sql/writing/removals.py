@@ -1,7 +1,5 @@
 """Deletes an item with its likes, or the likes that have outlived their items, on the store's own connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, Final

@@ -5,8 +5,6 @@ differs, so it knows exactly which likes have changed. If other code inserts a m
 insert here violates the unique key. The caller then repeats the batch, which reads again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import functools

@@ -1,7 +1,5 @@
 """Behaviour that all designs share."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import ClassVar
 

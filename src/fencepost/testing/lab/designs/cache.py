@@ -4,8 +4,6 @@ The baseline is cache-aside: GET, load, then SET with a TTL. Its optional fixes 
 the load, a delayed second delete, and tag versions.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from typing import ClassVar
 

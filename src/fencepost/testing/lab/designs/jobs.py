@@ -4,8 +4,6 @@ The baseline has a list of ready jobs, a hash of outcomes and an optional list o
 The job sends an email, which cannot be undone.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """One item's likes, accessed through fencepost's like protocols."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, ClassVar
 

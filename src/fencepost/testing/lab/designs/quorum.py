@@ -3,8 +3,6 @@
 One real server simulates all members of the quorum, each under its own key prefix.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost._core.keys import incarnation_key, lock_keys

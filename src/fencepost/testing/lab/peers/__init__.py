@@ -5,8 +5,6 @@ virtual environment in ``$FENCEPOST_PEERS/<library>``, then in ``benches/.venvs/
 finally uses the current environment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json

@@ -4,8 +4,6 @@ This file runs in the library's environment. It must not import fencepost, and i
 library only when needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine

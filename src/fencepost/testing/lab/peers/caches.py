@@ -1,7 +1,5 @@
 """Run one entry of a third-party cache, with each reader in its own process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 

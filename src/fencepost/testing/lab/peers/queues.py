@@ -1,7 +1,5 @@
 """Run one job on a third-party queue, with each worker in its own process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -3,8 +3,6 @@
 Each line names a method of ``Entry`` or ``Arq`` in ``op``, and gives its arguments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

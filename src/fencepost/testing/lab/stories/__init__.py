@@ -5,8 +5,6 @@ and ``jobs`` concerns queues. ``paused_holder`` and ``quorum`` concern locks. In
 ``lost_reply``, a request is sent twice.
 """
 
-from __future__ import annotations
-
 from fencepost.testing.lab.stories import (
     cache_loads,
     cache_writes,

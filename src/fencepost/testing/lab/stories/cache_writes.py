@@ -1,7 +1,5 @@
 """Races in writes that must reach both the source and the cache."""
 
-from __future__ import annotations
-
 from fencepost.testing.lab.designs.cache import TTL, BaselineCache, FencepostCache
 from fencepost.testing.lab.story import Scene, Stage, Story, Verdict, fix, ours, usual
 from fencepost.testing.sim.play import Play

@@ -1,7 +1,5 @@
 """Races in which a job runs twice or never."""
 
-from __future__ import annotations
-
 from fencepost.testing.lab.designs.jobs import BaselineQueue, FencepostQueue
 from fencepost.testing.lab.peers import queues
 from fencepost.testing.lab.story import Scene, Stage, Story, Verdict, fix, ours, usual, verdict

@@ -1,7 +1,5 @@
 """Races between the workers that write queued likes to SQL."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost.testing.lab import story

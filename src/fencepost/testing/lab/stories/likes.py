@@ -1,7 +1,5 @@
 """Races between a like, its queued write and the cached set of likers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A reply is lost, and the request is sent again."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import unquote
 

@@ -1,7 +1,5 @@
 """A lock holder pauses between its check and its write until its lease expires."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencepost._core.keys import lock_keys

@@ -1,7 +1,5 @@
 """Races that follow when a server of a quorum restarts without its data."""
 
-from __future__ import annotations
-
 from fencepost.testing.lab.designs.quorum import BaselineQuorum, FencepostQuorum
 from fencepost.testing.lab.story import Scene, Stage, Story, Verdict, fix, ours, usual, verdict
 from fencepost.testing.sim.play import Play

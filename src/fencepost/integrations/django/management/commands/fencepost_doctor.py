@@ -1,7 +1,5 @@
 """``manage.py fencepost_doctor``: ``fencepost doctor`` for the servers in a project's settings."""
 
-from __future__ import annotations
-
 import json
 from argparse import ArgumentParser
 from dataclasses import asdict, replace

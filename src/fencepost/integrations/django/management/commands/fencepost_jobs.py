@@ -1,7 +1,5 @@
 """``manage.py fencepost_jobs``: ``fencepost jobs`` for the server in a project's settings."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from argparse import Namespace

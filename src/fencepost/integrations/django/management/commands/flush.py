@@ -4,8 +4,6 @@ A ``TransactionTestCase`` runs this command after each test. A receiver of ``pos
 replace it: ``serialized_rollback`` suppresses that signal, and applications send it without a flush.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import connections, transaction

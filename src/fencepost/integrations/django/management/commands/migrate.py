@@ -4,8 +4,6 @@ Those tables depend on the settings, so no migration could record whether they e
 Django runs its checks before it migrates, so this command examines the like tables again afterwards.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 
