@@ -227,7 +227,10 @@ async def test_async_invalidation_is_retried(async_session, cache, proxy, namesp
         await until(lambda: cached(cache) == "bcd")
 
 
-async def test_cancelled_request_still_invalidates(async_session, cache, proxy, namespace):
+@pytest.mark.parametrize("closes_at_once", [False, True])
+async def test_cancelled_request_still_invalidates(
+    async_session, cache, proxy, namespace, closes_at_once
+):
     async def request():
         async with async_session.begin():
             async_session.add(Item(code=1))
@@ -240,6 +243,8 @@ async def test_cancelled_request_still_invalidates(async_session, cache, proxy, 
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        proxy.release("request")
-        await until(lambda: cached(cache) == "bcd")
+        asyncio.get_running_loop().call_soon(proxy.release, "request")
+        if not closes_at_once:
+            await until(lambda: cached(cache) == "bcd")
+    assert cached(cache) == "bcd"
     assert await async_session.get(Item, 1) is not None
