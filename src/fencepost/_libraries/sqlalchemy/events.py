@@ -21,6 +21,7 @@ TransactionListener = Callable[[Connection], object]
 # but SQLAlchemy's own collections of listeners would raise.
 _statement_listeners: Final[list[StatementListener]] = []
 _begin_listeners: Final[list[TransactionListener]] = []
+_end_listeners: Final[list[Callable[[Any, Any], None]]] = []
 
 
 def before_statement(listener: StatementListener) -> StatementListener:
@@ -60,6 +61,35 @@ def after_end(
 
     for name in ("commit", "rollback", "close"):
         setattr(RootTransaction, name, wrap(getattr(RootTransaction, name), name == "commit"))
+
+
+def after_session_end(listener: Callable[[Any, Any], None], *, first: bool = False) -> None:
+    """Call a listener with a session and each of its transactions that has ended.
+
+    SQLAlchemy skips its event if the caller is cancelled while the pool resets a connection.
+    """
+    from sqlalchemy.orm import Session, SessionTransaction
+
+    event.listen(Session, "after_transaction_end", listener, insert=first)
+    _end_listeners.insert(0 if first else len(_end_listeners), listener)
+    _wrap_close(SessionTransaction)
+
+
+@functools.cache
+def _wrap_close(transaction_class: Any) -> None:
+    close = transaction_class.close
+
+    @functools.wraps(close)
+    def close_and_report(self: Any, invalidate: bool = False) -> None:
+        try:
+            close(self, invalidate)
+        except BaseException:
+            if self.parent is None and not self.session.in_transaction():
+                for listener in _end_listeners:
+                    listener(self.session, self)
+            raise
+
+    transaction_class.close = close_and_report
 
 
 @functools.cache

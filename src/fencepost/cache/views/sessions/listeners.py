@@ -108,7 +108,7 @@ events.before_begin(_on_begin)
 event.listen(Pool, "checkout", _on_checkout)
 event.listen(Session, "after_transaction_create", _on_session_begin)
 # It needs the record of the transaction, which the listener of fencepost._transactions removes.
-event.listen(Session, "after_transaction_end", _on_session_end, insert=True)
+events.after_session_end(_on_session_end, first=True)
 event.listen(Session, "detached_to_persistent", _on_attach)
 
 
