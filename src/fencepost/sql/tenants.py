@@ -173,13 +173,15 @@ class TenantKey:
         return dialects.insert_if_absent(self._connection, self._table, row)
 
 
-def has_claim_since(table: sa.Table, time: Any) -> sa.Exists:
+def has_claim_since(table: sa.Table, time: Any) -> sa.ColumnElement[bool]:
     """Return the condition that a plain key must stay, because a tenant has claimed it since a time."""
     claims = table.alias("claims").c
     digest = "encode(sha256(convert_to(fencepost_done.key, 'UTF8')), 'hex')"
     low, high = (f"('{_CLAIM}' || {digest} || '{end}')" for end in _bounds(":"))
     is_claim = claims.key.between(sa.literal_column(low), sa.literal_column(high))
-    return sa.exists().where(is_claim, claims.at >= time)
+    recent = sa.exists().where(claims.at >= time)
+    # The first condition runs once, and spares a site without tenants a search for each key.
+    return recent.where(claims.key.startswith(_CLAIM)) & recent.where(is_claim)
 
 
 def _bounds(prefix: str) -> tuple[str, str]:
