@@ -1,0 +1,100 @@
+"""Run the headline benchmarks on the last release and on the checkout, in alternating turns.
+
+The headlines are the rows that open docs/benchmarks.md. Both releases run the checkout's benchmarks.
+The exit status is 1 if a headline's ratios fall by more than 10%. Other options, such as --rounds,
+are passed to "python -m benches".
+"""
+
+import argparse
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from benches import ROOT, publish, tables
+from benches.rounds import Row
+from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION, release_tree
+
+MAX_FALL = 0.1
+HEADLINES = {work for works in tables.SUMMARY.values() for work in works}
+
+type Ratios = Mapping[str, float]
+"""The throughput ratio of each headline of a section, in one run."""
+
+
+def headline_sections() -> list[str]:
+    """Return the sections whose published results include a headline."""
+    published = json.loads(publish.RESULTS.read_text())
+    return [name for name, result in published.items() if headline_ratios(result["rows"])]
+
+
+def headline_ratios(rows: Sequence[Row]) -> Ratios:
+    """Average each headline over its alternatives. A slower fencepost lowers all of those ratios alike."""
+    return {
+        row["work"]: statistics.geometric_mean(peer["rate"][1] for peer in row["ratios"].values())
+        for row in rows
+        if row.get("work") in HEADLINES
+    }
+
+
+def measure(section: str, tree: Path, options: Sequence[str]) -> Ratios:
+    """Run a section on the source in ``tree``. Exit if the section fails or is skipped."""
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "results.json")
+        command = [sys.executable, "-m", "benches", *options, f"--only=^{section}$", "--json", file]
+        env = os.environ | {"PYTHONPATH": str(tree / "src")}
+        if subprocess.call(command, cwd=ROOT, env=env, stdout=sys.stderr):
+            sys.exit(f"{section} did not run on {tree}; see its output above")
+        return headline_ratios(json.loads(file.read_text())[section]["rows"])
+
+
+def paired_turns(section: str, turns: int, options: Sequence[str]) -> Iterator[list[Ratios]]:
+    """Yield the last release's ratios and the checkout's. The releases take turns at going first."""
+    trees = [release_tree(PREVIOUS_RELEASE), ROOT]
+    for turn in range(turns):
+        order = reversed(trees) if turn % 2 else trees
+        ratios = {tree: measure(section, tree, options) for tree in order}
+        yield [ratios[tree] for tree in trees]
+
+
+def compare(pairs: Sequence[Sequence[Ratios]]) -> bool:
+    """Print each headline's median change over the turns, and return whether all of them pass."""
+    verdicts = []
+    for work in pairs[0][0]:
+        factors = [new[work] / old[work] for old, new in pairs]
+        factor = statistics.median(factors)
+        verdicts.append(factor >= 1 - MAX_FALL)
+        turns = ", ".join(f"{each - 1:+.1%}" for each in factors)
+        verdict = "passed" if verdicts[-1] else "FAILED"
+        print(f"{verdict} {factor - 1:+7.1%}  {work} (turns: {turns})", flush=True)
+    return all(verdicts)
+
+
+def main() -> int:
+    sections = headline_sections()
+    parser = argparse.ArgumentParser("python -m benches.releases", description=__doc__)
+    add = parser.add_argument
+    add("--only", metavar="REGEX", default="", help=f"select from {', '.join(sections)}")
+    add("--turns", type=int, default=3, help="runs of each section per release (default: 3)")
+    options, others = parser.parse_known_args()
+    try:
+        selected = [name for name in sections if re.search(options.only, name)]
+    except re.error as error:
+        parser.error(f"--only is not a regular expression: {error}")
+    if not selected:
+        parser.error(f"--only matches none of {', '.join(sections)}")
+    if options.turns < 1:
+        parser.error("--turns must be at least 1")
+    results = {name: list(paired_turns(name, options.turns, others)) for name in selected}
+    print(f"Change of the throughput ratios since {PREVIOUS_VERSION}:")
+    verdicts = [compare(pairs) for pairs in results.values()]
+    return 0 if all(verdicts) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,74 @@
+"""``make bench-releases``, with given ratios in place of its measurements."""
+
+import json
+import sys
+
+import pytest
+
+from support.releases import ROOT
+
+LOCK = "Lock, 1 thread"
+
+
+@pytest.fixture
+def releases(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT)
+    return pytest.importorskip("benches.releases")
+
+
+@pytest.fixture
+def pair(releases, monkeypatch, tmp_path):
+    """Compare the ratios of each release's turns. Return the exit status and the order of the runs."""
+
+    def run(old, new):
+        ratios = {"old": iter(old), "new": iter(new)}
+        order = []
+
+        def measure(section, tree, options):
+            order.append("new" if tree == ROOT else "old")
+            return {LOCK: next(ratios[order[-1]])}
+
+        monkeypatch.setattr(releases, "release_tree", lambda commit: tmp_path)
+        monkeypatch.setattr(releases, "measure", measure)
+        monkeypatch.setattr(sys, "argv", ["releases", "--only=^lock$", f"--turns={len(old)}"])
+        return releases.main(), order
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "status"),
+    [
+        pytest.param([2], [1.8], 0, id="a fall of 10%"),
+        pytest.param([2], [1.79], 1, id="a larger fall"),
+        pytest.param([1], [3], 0, id="a gain"),
+        pytest.param([1, 1, 1], [1, 0.2, 1], 0, id="one slow turn"),
+        pytest.param([1, 1, 1], [0.8, 3, 0.8], 1, id="one fast turn"),
+        pytest.param([1, 2, 3], [1, 1.5, 3], 0, id="each turn has its own baseline"),
+    ],
+)
+def test_only_a_median_fall_of_over_ten_percent_fails(pair, capsys, old, new, status):
+    assert pair(old, new)[0] == status
+    assert ("FAILED" in capsys.readouterr().out) == bool(status)
+
+
+def test_releases_take_turns_at_going_first(pair):
+    assert pair([1] * 3, [1] * 3)[1] == ["old", "new", "new", "old", "old", "new"]
+
+
+def test_headline_is_the_mean_of_its_median_throughput_ratios(releases):
+    ratios = {"a": {"rate": [1, 2, 3], "client_us": [5, 5, 5]}, "b": {"rate": [7, 8, 9]}}
+    rows = [{"work": LOCK, "ratios": ratios}, {"work": "No headline", "ratios": ratios}]
+    assert releases.headline_ratios(rows) == {LOCK: pytest.approx(4)}
+
+
+def test_every_headline_is_in_a_section_that_runs(releases):
+    published = json.loads(releases.publish.RESULTS.read_text())
+    rows = [row for name in releases.headline_sections() for row in published[name]["rows"]]
+    assert releases.headline_ratios(rows).keys() == releases.HEADLINES
+
+
+def test_section_that_does_not_run_ends_the_comparison(releases, monkeypatch):
+    monkeypatch.setattr(releases.subprocess, "call", lambda *arguments, **options: 1)
+    with pytest.raises(SystemExit, match="lock did not run"):
+        releases.measure("lock", ROOT, [])
