@@ -43,6 +43,7 @@ SITES = {
         "--disable-logging",
     ],
 }
+NAMESPACES = {"fastapi": "fp", "flask": "site"}
 DJANGO_ON_ASGI = [
     "-m",
     "uvicorn",
@@ -94,11 +95,21 @@ class Deployment:
         release = release or self.release
         return Console(module or f"{self.site}_site", release, self.config(release) | settings)
 
-    def run_command(self, *arguments):
-        """Run ``fencepost`` with the release under observation, and return its exit status."""
-        process = Process(["-m", "fencepost", *arguments], self.release, self.config(self.release))
+    def run_command(self, *arguments, module="fencepost"):
+        """Run a command with the release under observation, and return its exit status."""
+        process = Process(["-m", module, *arguments], self.release, self.config(self.release))
         process.wait()
         return process.exit_status()
+
+    def run_doctor(self):
+        if self.site == "django":
+            return self.run_command("fencepost_doctor", module="django")
+        return self.run_command(
+            "doctor",
+            f"--url={self.servers.config['redis']}",
+            f"--namespace={NAMESPACES[self.site]}",
+            f"--database={self.servers.site_url}",
+        )
 
     def migrate(self, *releases, **settings):
         """Create or upgrade fencepost's tables with each release in turn."""

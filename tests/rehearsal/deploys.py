@@ -114,44 +114,44 @@ def deploy_with_votes(run):
     run.call("vote_page", run.posts[:2], 1, expect=[[1, 1, "down"]] * 2)
 
 
-def replace_processes(run, visitors, release, name):
-    """Take the changelog's steps under traffic."""
+def replace_processes(run, visitors, release):
+    """Deploy a release while the other one still runs. No table is migrated."""
     deployment = run.deployment
     retiring = list(deployment.processes)
-    slug = f"post-{visitors.quiet}"
-    with visitors.traffic():
-        with visitors.during("hold_lock", visitors.quiet):
-            deployment.migrate(release)
-            deployment.start(release)
-            visitors.check_lock(is_held=True)
-        visitors.check_lock(is_held=False)
-        visitors.proceed(rounds=10)
-        old, new = deployment.web_servers
-        visitors.call("headline", slug, to=new)
-        visitors.call("edit_headline", slug, f"Edited in the {name}", to=old)
-        deployment.withdraw(retiring)
-        visitors.proceed(rounds=1)  # The requests to the retiring processes end.
-        run.stop(retiring)
-        visitors.proceed(rounds=3)
-    # The clear() would hide an invalidation that one release has lost.
-    run.observed[f"status: old values before the {name}'s clear()"] = visitors.has_old_values()
-    visitors.call("clear_headlines")
-    visitors.check()
+    with visitors.during("hold_lock", visitors.quiet):
+        deployment.start(release)
+        visitors.check_lock(is_held=True)
+    visitors.check_lock(is_held=False)
+    visitors.proceed(rounds=10)
+    visitors.check_invalidations()
+    deployment.withdraw(retiring)
+    visitors.proceed(rounds=1)  # The requests to the retiring processes end.
+    run.stop(retiring)
+    visitors.proceed(rounds=3)
+    visitors.check_value("headline", visitors.quiet)  # A later clear() would hide an old value.
 
 
 def upgrade_and_return(run, **settings):
+    """Take the changelog's steps under traffic, and no others."""
     deployment = run.deployment
     run.servers.double_connection_limits()
     run.start(deployment.previous, **settings)
     visitors = Visitors(run)
-    replace_processes(run, visitors, deployment.release, "upgrade")
-    replace_processes(run, visitors, deployment.previous, "rollback")
+    with visitors.traffic():
+        replace_processes(run, visitors, deployment.release)
+        visitors.call("clear_functions")
+        if deployment.run_doctor() != 0:
+            run.fail("doctor reports a danger")
+    visitors.check()
+    with visitors.traffic():
+        replace_processes(run, visitors, deployment.previous)
+    visitors.check()
     run.observed |= visitors.observed
 
 
 @scenario()
 def upgrade_and_rollback(run):
-    """No like, job or lock is lost, and no cached value is old after the last step."""
+    """No like, job or lock is lost, and no invalidation is missed while both releases run."""
     upgrade_and_return(run)
 
 
@@ -162,8 +162,12 @@ def upgrade_and_rollback_on_asgi(run):
 
 @scenario()
 def negative_control_of_the_upgrade(run):
-    """A careless deploy empties Redis and edits a row in SQL. The checks must notice each loss."""
+    """A careless deploy empties Redis, renames a cache and edits a row in SQL.
+
+    The checks must notice each loss.
+    """
     deployment = run.deployment
+    run.servers.double_connection_limits()
     run.start(deployment.previous)
     visitors = Visitors(run)
     visitors.like()
@@ -178,9 +182,12 @@ def negative_control_of_the_upgrade(run):
             visitors.check_lock(is_held=True)
             deployment.kill()
         run.servers.end_database_sessions()
-    run.start()
-    visitors.call("headline", f"post-{visitors.quiet}")
-    run.servers.sql("UPDATE posts SET title = 'Edited' WHERE id = %s", visitors.quiet)
+    run.start(deployment.previous)
+    run.start(headline_cache="renamed")
+    visitors.check_invalidations()
+    for web in deployment.web_servers:
+        visitors.edit_headline(web)
+        visitors.cache_headline(web)
     visitors.check()
     for loss in LOSSES - visitors.failures:
         run.fail(f"the checks do not report: {loss}")

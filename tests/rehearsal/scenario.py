@@ -130,11 +130,12 @@ class Run:
         self.observed[f"status: repeated {name} answers {answer.get('error', 200)}"] = True
 
     @contextlib.contextmanager
-    def during(self, name, post, expect=ANY):
+    def during(self, name, post, expect=ANY, to=None):
         """Run a block while an action waits for the external service of the same name."""
+        times = self.effects()[name, int(post)] + 1
         with ThreadPoolExecutor(1) as pool, self.service(name, "hanging"):
-            request = pool.submit(self.call, name, post, expect=expect)
-            self.wait_for_effect(name, int(post))
+            request = pool.submit(self.call, name, post, expect=expect, to=to)
+            self.wait_for_effect(name, int(post), times)
             yield
         request.result()
 

@@ -13,12 +13,23 @@ JOBS_DONE = "each job has run"
 WRONG_COUNT = "a like count is wrong"
 TWO_HOLDERS = "a lock has two holders"
 OLD_VALUE = "a cached value is old"
+INVALIDATIONS = [
+    "function.invalidate()",
+    "function.clear()",
+    "cache.invalidate()",
+    "cache.invalidate_tags()",
+]
+MISSED = "the {} processes miss {}"
+MISSED_BY_A_LOAD = "a load of the {} processes misses an invalidation"
+SIDES = ("retiring", "new")
 LOSSES = {
     f"timed out until {LIKES_SAVED}",
     f"timed out until {JOBS_DONE}",
     WRONG_COUNT,
     TWO_HOLDERS,
     OLD_VALUE,
+    *(MISSED.format(side, call) for side in SIDES for call in INVALIDATIONS),
+    *map(MISSED_BY_A_LOAD.format, SIDES),
 }
 """The failures that the checks must be able to report."""
 JOB_DELAY = 5
@@ -101,18 +112,47 @@ class Visitors(Run):
             if self.call("try_lock", self.quiet, to=web) == is_held:
                 self.fail(TWO_HOLDERS if is_held else "a released lock is still held")
 
-    def has_old_values(self):
-        titles = {post: title for post, _, title in self.rows("posts")}
-        return any(
-            self.call("title", self.renamed, to=web) != titles[self.renamed]
-            or self.call("headline", f"post-{self.quiet}", to=web) != titles[self.quiet]
-            for web in self.deployment.web_servers
-        )
+    def check_invalidations(self):
+        """Let the retiring and the new processes each invalidate what the others have cached."""
+        servers = self.deployment.web_servers
+        for side, reader, editor in zip(SIDES, servers, reversed(servers), strict=True):
+            for call in INVALIDATIONS:
+                self.cache_headline(reader)
+                if {self.edit_headline(editor, call)} != self.headlines(reader):
+                    self.fail(MISSED.format(side, call))
+            self.edit_headline(reader)
+            with self.during("headline", self.quiet, to=reader):
+                text = self.edit_headline(editor)
+            if {text} != self.headlines(reader):
+                self.fail(MISSED_BY_A_LOAD.format(side))
+
+    def headlines(self, web):
+        return set(self.call("headline", self.quiet, to=web) or ())
+
+    def cache_headline(self, web):
+        """Fill the cache, and then edit the row in SQL. Only an invalidation can show that edit."""
+        cached = self.headlines(web)
+        self.servers.sql("UPDATE posts SET title = title || '?' WHERE id = %s", self.quiet)
+        if self.headlines(web) != cached:
+            self.fail("a headline is not cached")
+
+    def edit_headline(self, web, call=INVALIDATIONS[0]):
+        text = f"Headline {next(self.deployment.markers)}"
+        self.call("edit_headline", self.quiet, text, call, to=web)
+        return text
+
+    def check_value(self, name, post):
+        """Compare a cached title with its row, on every web server."""
+        [[title]] = self.servers.sql("SELECT title FROM posts WHERE id = %s", post)
+        for web in self.deployment.web_servers:
+            answer = self.call(name, post, to=web)
+            if set(answer if isinstance(answer, list) else [answer]) != {title}:
+                self.fail(OLD_VALUE)
 
     def check(self):
         """Compare the site and its database with what the visitors were told. Traffic must have ended."""
-        if self.has_old_values():
-            self.fail(OLD_VALUE)
+        self.check_value("title", self.renamed)
+        self.check_value("headline", self.quiet)
         likes = sorted([post, user] for post, users in self._likers.items() for user in users)
         self.until(LIKES_SAVED, lambda: self.rows("likes") == likes)
         mails = {("mail", job) for job in self._jobs}

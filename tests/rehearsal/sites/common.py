@@ -74,10 +74,6 @@ def vote_answer(status, kinds):
     return [status.counts[kinds["up"]], status.counts[kinds["down"]], *mine]
 
 
-def post_of(slug):
-    return int(slug.removeprefix("post-"))
-
-
 def append(name, *fields):
     with (FOLDER / name).open("ab", buffering=0) as file:
         file.write(json.dumps(fields).encode() + b"\n")

@@ -28,9 +28,9 @@ from rehearsal.sites.common import (
     async_answer,
     async_console,
     call_service,
-    post_of,
     vote_answer,
 )
+from rehearsal.sites.headlines import Headlines, pause_load, post_of
 from rehearsal.sites.monitoring import start_sentry
 from rehearsal.sites.tables import Post
 
@@ -363,28 +363,33 @@ async def send_later(post, seconds):
     await mail.after(seconds=seconds).send(post)
 
 
-@cache.cached("headline:{slug}")
-async def cached_headline(session: AsyncSession, slug: str) -> str:
-    return (await session.get_one(Post, post_of(slug))).title
-
-
-@action
-async def headline(slug):
+async def load_headline(slug: str) -> str:
     async with AsyncSession(engine) as session:
-        return await cached_headline(session, slug)
+        text = (await session.get_one(Post, post_of(slug))).title
+    await asyncio.to_thread(pause_load, slug)
+    return text
+
+
+headlines = Headlines(client, load_headline)
 
 
 @action
-async def edit_headline(slug, text):
+async def headline(post):
+    return [await call for call in headlines.read(post)]
+
+
+@action
+async def edit_headline(post, text, call):
     async with AsyncSession(engine) as session, session.begin():
-        row = await session.get_one(Post, post_of(slug))
+        row = await session.get_one(Post, post)
         row.title = text
-        invalidate_on_commit(session, cache, cached_headline.key(slug=slug))
+    await asyncio.gather(*headlines.invalidate(post, call))
 
 
 @action
-async def clear_headlines():
-    await cached_headline.clear()
+async def clear_functions():
+    for function in [*headlines.functions, feed, cached_title, cached_price, cached_offer]:
+        await function.clear()
 
 
 @action

@@ -28,9 +28,9 @@ from rehearsal.sites.common import (
     answer,
     call_service,
     console,
-    post_of,
     vote_answer,
 )
+from rehearsal.sites.headlines import Headlines, pause_load, post_of
 from rehearsal.sites.monitoring import start_sentry
 from rehearsal.sites.tables import Post
 
@@ -418,26 +418,32 @@ def send_later(post, seconds):
     mail.after(seconds=seconds).send(post)
 
 
-@cache.cached("headline:{slug}", session=session)
-def cached_headline(slug: str) -> str:
-    return session.get_one(Post, post_of(slug)).title
+def load_headline(slug: str) -> str:
+    text = session.get_one(Post, post_of(slug)).title
+    pause_load(slug)
+    return text
+
+
+headlines = Headlines(client, load_headline, session=session)
 
 
 @action
-def headline(slug):
-    return cached_headline(slug)
+def headline(post):
+    return headlines.read(post)
 
 
 @action
-def edit_headline(slug, text):
-    session.get_one(Post, post_of(slug)).title = text
-    invalidate_on_commit(session, cache, cached_headline.key(slug))
+def edit_headline(post, text, call):
+    session.get_one(Post, post).title = text
     session.commit()
+    headlines.invalidate(post, call)
 
 
 @action
-def clear_headlines():
-    cached_headline.clear()
+def clear_functions():
+    others = [feed, cached_title, cached_excerpt, cached_price, cached_offer, cached_public_post]
+    for function in headlines.functions + others:
+        function.clear()
 
 
 @action

@@ -19,17 +19,10 @@ from django_tasks import default_task_backend
 
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.likes import get_likes
-from rehearsal.sites.common import (
-    ACTIONS,
-    CONFIG,
-    action,
-    answer,
-    async_answer,
-    call_service,
-    post_of,
-)
+from rehearsal.sites.common import ACTIONS, CONFIG, action, answer, async_answer, call_service
 from rehearsal.sites.django_site import tasks, tenants
 from rehearsal.sites.django_site.models import Like, Order, Post, User
+from rehearsal.sites.headlines import Headlines, pause_load, post_of
 
 if CONFIG.get("votes"):
     import rehearsal.sites.django_site.forum.views  # noqa: F401 (the import registers the actions)
@@ -343,21 +336,35 @@ def send_later(post, seconds):
     tasks.mail.using(run_after=timezone.now() + timedelta(seconds=seconds)).enqueue(post)
 
 
-@action
-@get_client().cache("headlines", ttl=1800).cached("headline:{slug}")
-def headline(slug: str) -> str:
-    return Post.objects.get(pk=post_of(slug)).title
+def load_headline(slug: str) -> str:
+    text = Post.objects.get(pk=post_of(slug)).title
+    pause_load(slug)
+    return text
+
+
+headlines = Headlines(get_client(), load_headline)
 
 
 @action
-def edit_headline(slug, text):
-    Post.objects.filter(pk=post_of(slug)).update(title=text)
-    headline.invalidate(slug)
+def headline(post):
+    """Each language has its own results, which one invalidation must remove."""
+    return [
+        text
+        for language in ("de", "fr")
+        for text in translation.override(language)(headlines.read)(post)
+    ]
 
 
 @action
-def clear_headlines():
-    headline.clear()
+def edit_headline(post, text, call):
+    Post.objects.filter(pk=post).update(title=text)
+    headlines.invalidate(post, call)
+
+
+@action
+def clear_functions():
+    for function in headlines.functions:
+        function.clear()
 
 
 if CONFIG.get("call_at_import"):
