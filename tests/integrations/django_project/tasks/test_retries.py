@@ -50,7 +50,7 @@ class Mailer:
 
     def send(self, *_):
         self.sent += 1
-        raise self.error
+        raise self.error.with_traceback(None)  # Each attempt would add its frames.
 
     def on_finished(self, task_result, **_):
         self.finished.append(task_result.status)
