@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from fencepost import AsyncClient, RefreshRejected
+from fencepost._transactions import State
 from fencepost._transactions import sqlalchemy as adapter
 from fencepost._transactions.statements import boundary_of
 from fencepost.cache import Loaded
@@ -175,10 +176,10 @@ def test_mysql_connector_gets_no_query(client, mariadb_url, level):
 @pytest.mark.parametrize(
     ("sql", "boundary"),
     [
-        ("start transaction read write", (None, True)),
-        ("/* import */ BEGIN IMMEDIATE; UPDATE lamp SET name = ';COMMIT'", (None, True)),
-        ("UPDATE lamp SET price = 1; COMMIT", (True, False)),
-        ("ROLLBACK AND CHAIN", (False, True)),
+        ("start transaction read write", (State.OPEN, True)),
+        ("/* import */ BEGIN IMMEDIATE; UPDATE lamp SET name = ';COMMIT'", (State.OPEN, True)),
+        ("UPDATE lamp SET price = 1; COMMIT", (State.COMMITTED, False)),
+        ("ROLLBACK AND CHAIN", (State.ROLLED_BACK, True)),
         ("ROLLBACK TO SAVEPOINT a", None),
         ("BEGIN NOT ATOMIC SELECT 1", None),
         ("CREATE TRIGGER t AFTER INSERT ON lamp BEGIN SELECT 1; END", None),

@@ -1,8 +1,9 @@
-"""Work that is meant for whichever passed transactions are open, at a cost that ignores their number.
+"""Invalidations that must be repeated at the end of every transaction that is now unclaimed.
 
-A caller cannot tell whether a passed transaction is its own, so its invalidation concerns all of them.
-It leaves one note here. A transaction copies the notes of that time when another context goes on with
-it. A note is deleted once no open transaction can need it.
+A caller cannot tell whether an unclaimed transaction is its own, so its invalidation concerns all of
+them. It leaves one *note* here, so that the cost does not depend on their number. When a context
+claims or ends such a transaction, the transaction copies the notes that were left while it was
+unclaimed. A note is deleted once no open transaction can need it.
 """
 
 import threading

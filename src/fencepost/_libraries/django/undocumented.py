@@ -275,7 +275,12 @@ def renew_local_storage(handler: Any) -> None:
     handler._connections = sys.modules["asgiref.local"].Local(handler.thread_critical)
 
 
-# Threads
+# Tasks
+
+
+def set_return_value(result: Any, value: object) -> None:
+    """Give a ``TaskResult`` its return value, for which Django has no setter."""
+    object.__setattr__(result, "_return_value", value)
 
 
 # Querysets and deletions

@@ -30,6 +30,18 @@ def before_statement(listener: StatementListener) -> StatementListener:
     return listener
 
 
+def after_statement(context: Any, listener: Callable[[], None]) -> None:
+    """Call a listener once, if the statement of an execution context succeeds."""
+    post_exec = context.post_exec
+
+    def finish() -> None:
+        vars(context).pop("post_exec", None)  # It refers to the context.
+        post_exec()
+        listener()
+
+    context.post_exec = finish
+
+
 def before_begin(listener: TransactionListener) -> TransactionListener:
     """Call a listener when a connection begins a transaction, before the listeners of ``begin``."""
     _begin_listeners.append(listener)

@@ -35,7 +35,7 @@ from fencepost._core.iterables import grouped
 from fencepost._core.outage import deferrable
 from fencepost._core.port import Port, run_sync
 from fencepost._core.runners import runner
-from fencepost._transactions import Step, Transaction, around, leave_notes, run_on
+from fencepost._transactions import Step, Transaction, leave_notes, of_context, run_on
 from fencepost._transactions.base import tick
 from fencepost._transactions.notes import notes
 from fencepost.cache.engine.base import CacheBase, Clear, Tag, Target, Targets, keys_in, tags_in
@@ -71,7 +71,7 @@ def after(
 def after_passed(
     own: Sequence[Transaction], cache: Removals[Any], entries: Targets, *, hard: bool
 ) -> None:
-    """Invalidate entries at the end of each passed transaction that writes, other than ``own``.
+    """Invalidate entries at the end of each unclaimed transaction that writes, other than ``own``.
 
     A request that has used a transaction of its own leaves those of other requests alone, because
     their repeat could remove a value that it sets next.
@@ -100,7 +100,7 @@ def only_after(transaction: Transaction, cache: Removals[Any], entries: Targets)
 
 def spare(cache: Removals[Any], tokens: Mapping[str, str]) -> None:
     """Protect the values that the caller has just set from the repeats of its invalidations."""
-    own, _ = around(cache._io, passed=False)
+    own = of_context(cache._io)
     cache, caller = _original(cache), runner().number
     used = [each for each in map(call, runner().recent.copy()) if each and each.is_open]
     for transaction in dict.fromkeys(own + used):
@@ -128,7 +128,7 @@ def adopt(cache: CacheBase[Any], key: str, token: str) -> None:
 
 def of_writers(cache: CacheBase[Any]) -> Iterator[Invalidation]:
     """Yield what the caller has invalidated in each of its transactions that has written."""
-    for each in around(cache._io, passed=False)[0]:
+    for each in of_context(cache._io):
         own = each.attached(_Waiting)._by_cache.get(_original(cache))
         if own is not None and each.is_real and each.has_written:
             yield own

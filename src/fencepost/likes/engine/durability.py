@@ -62,14 +62,14 @@ class DefaultDurability:
     def blockers(self, item: str) -> Sequence[Transaction] | None:
         """Return the caller's transactions that could block a commit, or None if nothing could."""
         if (caller := self._waits.caller) is None:
-            own, passed = transactions.around(self._waits.io)
-            return [*filter(_may_block, own + passed)] or None
+            own = transactions.of_context(self._waits.io)
+            return [*filter(_may_block, own + transactions.unclaimed(own))] or None
         found = caller.blockers(own=True)
         # The transaction of a test has no end to wait for.
         return found if found or caller.may_hold_locks([self._shards.store.item_id(item)]) else None
 
     def may_be_unrelated(self, blockers: Sequence[Transaction]) -> bool:
-        """Return whether a brief attempt to commit is worthwhile, because all blockers are passed.
+        """Return whether a brief attempt to commit is worthwhile, because all blockers are unclaimed.
 
         They may then belong to other requests. On SQLite, they would block it all the same. Nothing
         limits how long a hook or a custom store could wait for them.
@@ -77,7 +77,7 @@ class DefaultDurability:
         runs_code = getattr(self._shards.adapter.tables, "on_flush", True) is not None
         if runs_code or self._waits.caller is not None:
             return False
-        own, _ = transactions.around(self._waits.io, passed=False)
+        own = transactions.of_context(self._waits.io)
         return not any(each in own or _on_sqlite(each) for each in blockers)
 
     def blockers_of_hook(self) -> Sequence[Transaction]:

@@ -20,8 +20,7 @@ from sqlalchemy.orm import Session
 
 from fencepost._core.aio import run_to_end
 from fencepost._core.port import Port, run_sync
-from fencepost._core.variables import setting
-from fencepost._transactions import Step, Transaction
+from fencepost._transactions import State, Step, Transaction
 from fencepost._transactions.sqlalchemy import await_only, can_await, current, of_connection
 from fencepost.likes.engine.assembly import LikeEngine
 from fencepost.likes.following.moves import Moves, differences
@@ -272,7 +271,7 @@ class Cascades:
 
 def own_statements() -> contextlib.AbstractContextManager[None]:
     """Keep the listener from following the statements of a block."""
-    return setting(is_own, True)
+    return is_own.set(True)
 
 
 @dataclass(eq=False)
@@ -457,8 +456,9 @@ class Ledger:
 
     def _after_end(self, transaction: Transaction) -> None:
         is_own.set(False)  # This runs in a copy of the context that made the first entry.
-        if transaction.committed or self._may_have_committed:  # Its reply may have been lost.
-            self.update_caches(committed=bool(transaction.committed))
+        committed = transaction.state is State.COMMITTED
+        if committed or self._may_have_committed:  # Its reply may have been lost.
+            self.update_caches(committed=committed)
 
 
 def ledger_of(connection: Connection) -> Ledger:

@@ -62,7 +62,7 @@ class Write:
     def is_flush(self) -> bool:
         """Whether the ORM has written it for objects. The application's listeners run in a flush too."""
         transaction = of_connection(self.connection)
-        session = transaction and (transaction.owner or transaction.guest)
+        session = transaction and (transaction.owner or transaction.main_joined)
         is_writing = session is not None and undocumented.is_writing_objects(session.user())
         return is_writing and "compiled_cache" in self.context.execution_options
 

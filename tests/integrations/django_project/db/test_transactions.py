@@ -1,6 +1,5 @@
 """Rows that are uncommitted or outdated stay out of the cache."""
 
-import math
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -8,9 +7,11 @@ from asgiref.sync import async_to_sync
 from django.core.cache.backends.base import BaseCache
 from django.db import connection, connections, transaction
 
+from fencepost._transactions import django as atomic
+from fencepost._transactions.base import UNKNOWN
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.cache import get_or_set
-from fencepost.integrations.django.db.transactions import QueriedTransaction, open_transaction
+from fencepost.integrations.django.db.transactions import open_transaction
 from integrations.django_project.forum.models import Member
 from support.until import until_sync
 
@@ -271,7 +272,7 @@ def test_warning_names_the_table_and_its_advice_fills_the_cache(database, reader
 def test_warning_about_a_transaction_from_before_the_import(database, cache, caplog):
     get_or_set._warned.clear()
     with transaction.atomic():
-        connection._fencepost_tracker.current = QueriedTransaction(-math.inf, written=True)
+        atomic.recorded(connection).began = UNKNOWN
         cache.get_or_set("k", count)
     assert "to INSTALLED_APPS" in caplog.text
 

@@ -20,7 +20,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 from fencepost._core.aio import clock
 from fencepost._libraries.sqlalchemy import events
 from fencepost._transactions import sqlalchemy as transactions
-from fencepost._transactions.sqlalchemy import NOT_YET, UNKNOWN, OfConnection
+from fencepost._transactions.base import NOT_YET, UNKNOWN, State
+from fencepost._transactions.sqlalchemy import OfConnection
 from fencepost.cache.views.sessions import observers
 from fencepost.sql.connections import connecting
 
@@ -85,10 +86,10 @@ def _on_session_end(session: Session, transaction: SessionTransaction) -> None:
         state.expired = session.expire_on_commit
         for ended in own.connections:
             state.rows_read = min(state.rows_read, ended.began)
-            if ended.last_write and ended.committed is False:
+            if ended.last_write and ended.state is State.ROLLED_BACK:
                 transactions.undone_at[session] = clock()
             # A test suite expects the cache to work until it rolls its transaction back.
-            if ended.guest is own and not ended.is_real:
+            if ended.main_joined is own and not ended.is_real:
                 ended.changed = False
 
 

@@ -18,13 +18,8 @@ from fencepost._libraries import flask
 from fencepost._libraries.sqlalchemy import undocumented
 from fencepost._serialization.rows.orm_rows import is_pristine
 from fencepost._serialization.values import rows_in
-from fencepost._transactions.sqlalchemy import (
-    UNKNOWN,
-    OfConnection,
-    autocommits,
-    current,
-    of_connection,
-)
+from fencepost._transactions.base import UNKNOWN
+from fencepost._transactions.sqlalchemy import OfConnection, autocommits, current, of_connection
 from fencepost.cache.views import requests, uncommitted
 from fencepost.cache.views.view import SourceView
 from fencepost.observe import log

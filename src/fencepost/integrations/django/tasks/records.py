@@ -18,7 +18,8 @@ from django.conf import settings
 from django.utils.module_loading import import_string
 
 from fencepost._core.commands import parse_map
-from fencepost._transactions import Transaction
+from fencepost._libraries.django import undocumented
+from fencepost._transactions import State, Transaction
 from fencepost.integrations.django.outages import Guard
 from fencepost.integrations.django.tasks.framework import base
 from fencepost.jobs.details import details_key
@@ -118,7 +119,7 @@ class Record:
             ],
             worker_ids=[attempt.worker for attempt in attempts],
         )
-        object.__setattr__(result, "_return_value", json.loads(value))  # Django has no setter.
+        undocumented.set_return_value(result, json.loads(value))
         return result
 
 
@@ -226,7 +227,9 @@ class Deferred:
     @property
     def is_undone(self) -> bool:
         """Whether a transaction or a savepoint around the task has been rolled back."""
-        return any(step.is_undone or step.transaction.committed is False for step in self._steps)
+        return any(
+            step.is_undone or step.transaction.state is State.ROLLED_BACK for step in self._steps
+        )
 
     def _send_if_committed(self) -> None:
         if all(step.is_committed for step in self._steps):
