@@ -1,4 +1,4 @@
-"""Sets a context variable for a block."""
+"""Sets a context variable in each call of a function. A block can use ``with variable.set(value)``."""
 
 import contextlib
 from collections.abc import Iterator
@@ -8,8 +8,5 @@ from contextvars import ContextVar
 @contextlib.contextmanager
 def setting[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Give ``variable`` a value in a block, or in each call of a decorated function."""
-    token = variable.set(value)
-    try:
+    with variable.set(value):
         yield
-    finally:
-        variable.reset(token)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from enum import Enum
 from numbers import Integral
 from pathlib import PosixPath, PurePosixPath
-from types import AsyncGeneratorType, GeneratorType, NoneType, UnionType
+from types import AsyncGeneratorType, GeneratorType, NoneType
 from typing import Any, Final
 from uuid import UUID
 
@@ -194,7 +194,7 @@ def _is_plain(value: Any) -> bool:
 def _refused_class(hint: Any) -> type | None:
     """Return a class in an annotation that admits no accepted value."""
     origin = typing.get_origin(hint)
-    if origin in (typing.Union, UnionType):
+    if origin is typing.Union:
         return next(filter(None, map(_refused_class, typing.get_args(hint))), None)
     kind = origin or hint
     # These say too little. A marker such as pydantic's EmailStr stands for a plain string.

@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 
-from fencepost._core.variables import setting
 from fencepost._libraries import drivers
 from fencepost._libraries.sqlalchemy import undocumented
 from fencepost.errors import Refused
@@ -29,7 +28,7 @@ _brief_wait: Final = ContextVar("fencepost_brief_lock_wait", default="")
 
 def brief_lock_waits(seconds: float = 0.25) -> contextlib.AbstractContextManager[None]:
     """Make the writes in the block give up on a lock after ``seconds``, or after 1 s on MySQL."""
-    return setting(_brief_wait, f"{seconds * 1000:.0f}ms")
+    return _brief_wait.set(f"{seconds * 1000:.0f}ms")
 
 
 def can_skip_locked(connection: sa.Connection) -> bool:

@@ -94,11 +94,8 @@ class _InlineWorker(AsyncWorker):
         thread.on_error = self._stop_if_interrupted  # A timed-out handler has no further outcome.
 
     async def _run(self, burst: bool, signals: bool) -> None:
-        token = runs_inline.set(True)
-        try:
+        with runs_inline.set(True):
             await super()._run(burst, signals)
-        finally:
-            runs_inline.reset(token)
 
     def _create_loop(self, burst: bool) -> WorkerLoop:
         loop = super()._create_loop(burst)

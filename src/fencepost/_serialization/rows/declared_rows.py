@@ -145,7 +145,7 @@ class DeclaredRows:
 
     def _attempts(self) -> list[tuple[Any, bool, bool]]:
         """Return the ways to call msgspec, which knows no union of classes, and no row as a tuple."""
-        is_union = typing.get_origin(self._type) in (typing.Union, types.UnionType)
+        is_union = typing.get_origin(self._type) is typing.Union
         members = typing.get_args(self._type) if is_union else [self._type]
         ways = (False, False), (False, True), (True, False)
         return [(member, *way) for member in members for way in ways]

@@ -15,7 +15,6 @@ from typing import Final
 
 from fencepost._core.forks import PerProcess
 from fencepost._core.port import Port
-from fencepost._core.variables import setting
 from fencepost.wire.eviction import stored_work
 
 PATIENCE = 1.0
@@ -82,7 +81,7 @@ class Activity:
 def tracking() -> Iterator[Activity]:
     """Give the flushes in a block a new activity."""
     activity = Activity()
-    with setting(_current, activity), stored_work():  # A hook may send a job.
+    with _current.set(activity), stored_work():  # A hook may send a job.
         yield activity
 
 

@@ -26,10 +26,8 @@ from fencepost._core.aio import running_loop
 Scope = Callable[[], object]
 """Returns a true value for as long as the code that holds a lease is running."""
 
-_WITH_OPCODES: Final = frozenset(
-    opmap[name] for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL") if name in opmap
-)
-"""The instructions with which a ``with`` statement looks up its exit method, by Python version."""
+_LOAD_SPECIAL: Final = opmap["LOAD_SPECIAL"]
+"""The instruction with which a ``with`` statement looks up its exit method."""
 
 
 class _ThreadMarker:
@@ -66,7 +64,7 @@ class _TrackedExit:
         # A lookup such as `stack.callback(lock.__exit__, ...)` belongs to no statement. If the next
         # caller took it for its scope, that caller's lease would end with the other's callback.
         frame = sys._getframe().f_back  # noqa: SLF001
-        if frame is not None and frame.f_code.co_code[frame.f_lasti] in _WITH_OPCODES:
+        if frame is not None and frame.f_code.co_code[frame.f_lasti] == _LOAD_SPECIAL:
             _thread.last_exit = weakref.ref(bound)
         return bound
 
