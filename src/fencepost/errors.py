@@ -78,6 +78,8 @@ class LockTimeout(WaitTimeout):
         remaining: Seconds until the holder's lease expires unless it is renewed.
     """
 
+    _is_kept_here = False  # Whether this process keeps the lock until a transaction ends.
+
     def __init__(
         self, message: str, *, owner: str = "", fence: int = 0, remaining: float = 0.0
     ) -> None:
