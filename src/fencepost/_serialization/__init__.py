@@ -6,5 +6,5 @@ types that msgpack would change, and ``exact`` does so for data that every relea
 
 ``hints`` resolves annotations, and ``call_keys`` builds a key from a call's arguments. ``dates`` has the
 classes that a frozen clock replaces. ``by_name`` describes the objects that are rebuilt from a name, such
-as time zones.
+as time zones. ``functions`` describes a function's code and the values that it holds.
 """

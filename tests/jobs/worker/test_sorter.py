@@ -205,3 +205,12 @@ def test_stamp_follows_the_code_of_the_key():
     keys += [functools.partial(by_host, "a"), functools.partial(by_host, "b"), str, int]
     assert len(set(map(stamp, keys))) == len(keys)
     assert stamp(nth(1)) == stamp(nth(1))
+
+
+def test_stamp_follows_the_globals_of_the_key_but_not_its_name():
+    def stamp(name, shards):
+        scope = {"SHARDS": shards}
+        exec(f"def shard(n): return n % SHARDS\ndef {name}(n): return shard(n)", scope)
+        return stamp_of(task_limits("t", ConcurrencyLimit(1, key=scope[name]), None), False)
+
+    assert stamp("old", 4) == stamp("new", 4) != stamp("new", 8)
