@@ -1,6 +1,7 @@
 """The private state of other libraries, and fencepost's patches of them.
 
-``django`` and ``sqlalchemy`` have a folder each. ``drivers`` covers the database drivers, and ``anyio``,
-``asyncio`` and ``flask`` their namesakes. Nothing here imports a feature of fencepost.
-ARCHITECTURE.md lists each patch with its reason.
+``django`` and ``sqlalchemy`` have a folder each. ``drivers`` covers the database drivers, and ``queries``
+cancels their statements. ``anyio``, ``asyncio``, ``atexit`` and ``flask`` cover their namesakes.
+Nothing here imports a feature of fencepost. ARCHITECTURE.md lists each patch with its reason, and
+``tests/libraries`` fails if a library renames a private name.
 """

@@ -17,7 +17,6 @@ import sys
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from asyncio import _get_running_loop  # This returns None instead of raising.
 from collections.abc import Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from types import FrameType, TracebackType
 from typing import Any, Final
 
 from fencepost._core.port import finish
+from fencepost._libraries.asyncio import running_loop
 from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock
 from fencepost.lock.lease.scope import Scope, statement_scope, tracked_exit
 
@@ -63,7 +63,7 @@ class OpenBlocks[L: Releasable]:
         if not self._blocks:
             return []
         # A sync wait in an event loop's thread blocks all of that loop's tasks.
-        blocks_loop = type(caller) is int and _get_running_loop() is not None
+        blocks_loop = type(caller) is int and running_loop() is not None
         leases = []
         for block in list(self._blocks) if blocks_loop else self._in_context():
             if not block.scope():

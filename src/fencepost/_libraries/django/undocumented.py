@@ -10,6 +10,8 @@ import asyncio
 import contextlib
 import copy
 import functools
+import importlib
+import inspect
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,7 +21,6 @@ from functools import partial
 from itertools import chain
 from operator import attrgetter
 from threading import get_ident
-from types import FrameType
 from typing import Any, Final
 
 from fencepost._libraries.django import loaded
@@ -147,11 +148,11 @@ def calling_task(asgiref_sync: Any) -> Any:
 
 def is_in_sync_to_async() -> bool:
     """Return whether this thread runs a ``sync_to_async`` call, which blocks the next."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_code.co_qualname == "SyncToAsync.thread_handler":
+    # A search by name would deadlock after a rename, where this raises.
+    handler = inspect.unwrap(importlib.import_module("asgiref.sync").SyncToAsync.thread_handler)
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_code is handler.__code__:
             return bool(frame.f_locals["self"]._thread_sensitive)
-        frame = frame.f_back
     return False
 
 

@@ -6,7 +6,6 @@ handler, so that its timers and background tasks continue.
 """
 
 import asyncio
-import atexit
 import contextlib
 import faulthandler
 import math
@@ -27,6 +26,8 @@ from fencepost._core import platforms
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundThread
 from fencepost._libraries.asyncio import new_task
+from fencepost._libraries.atexit import run_exit_hooks
+from fencepost._libraries.queries import cancel_queries
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.encoding.record import Unreadable, parse_header, unpack
 from fencepost.jobs.job import Job
@@ -37,7 +38,6 @@ from fencepost.jobs.pool.reaper import TIME_LIMIT_SIGNAL
 from fencepost.jobs.pool.supervisor import EXIT_TIMEOUT, FLUSH_TIME
 from fencepost.jobs.worker.execution import CallResult, HandlerThreads, LocalExecutor
 from fencepost.jobs.worker.outcome import unreadable
-from fencepost.jobs.worker.queries import cancel_queries
 from fencepost.jobs.worker.signals import stop_on_signals
 from fencepost.jobs.worker.time_limits import Interrupted, can_interrupt, coroutine_traceback
 from fencepost.jobs.worker.tracebacks import shorten
@@ -106,7 +106,7 @@ class _Child:
                     cancel_queries()  # The handler may have left them to other threads.
                     await self._close(FLUSH_TIME)
                     # Exporters flush at exit. A normal exit would first wait for hung threads.
-                    atexit._run_exitfuncs()  # noqa: SLF001
+                    run_exit_hooks()
                     _flush_output()
                     os._exit(0)
             await self._close(EXIT_TIMEOUT)

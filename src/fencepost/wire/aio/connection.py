@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from fencepost._core import platforms
 from fencepost._core.aio import clock
+from fencepost._libraries.asyncio import close_without_loop
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.wire import handshake, resp, tcp
 from fencepost.wire.address import Address
@@ -504,7 +505,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         self.open = False
         if self._transport is not None:
             if self._pid == os.getpid():
-                _close_without_loop(self._transport)
+                close_without_loop(self._transport)
             else:
                 _inherited_transports.append(self._transport)
         self._transport = self._deadline_timer = self._health_timer = None
@@ -538,21 +539,6 @@ class AsyncConnection(asyncio.BufferedProtocol):
             for future in callers:
                 if not future.done():
                     future.set_exception(lost(reason) if position < written else unsent(reason))
-
-
-def _close_without_loop(transport: Any) -> None:
-    """Close the socket of a transport whose loop is closed, without a ResourceWarning.
-
-    asyncio has no public API for this, because its transports close in a loop callback. uvloop
-    closes its transports together with the loop.
-    """
-    if hasattr(transport, "_ssl_protocol"):
-        transport._closed = True  # noqa: SLF001
-        transport = transport._ssl_protocol._transport  # noqa: SLF001
-    sock = getattr(transport, "_sock", None)
-    if sock is not None:
-        transport._sock = None  # noqa: SLF001
-        sock.close()
 
 
 async def open_connection(

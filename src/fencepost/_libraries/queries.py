@@ -8,13 +8,13 @@ collector. That costs nothing until a job must be ended, and changes no connecti
 import contextlib
 import copy
 import gc
+import logging
 import socket
 import struct
 import sys
 from typing import Any, Final
 
-from fencepost.jobs.logs.log import log
-
+log: Final = logging.getLogger("fencepost.jobs")
 _ACTIVE: Final = 1  # This is libpq's PQTRANS_ACTIVE.
 _CANCEL_REQUEST: Final = 80877102  # The code of that message in the PostgreSQL protocol.
 _TIMEOUT: Final = 2
