@@ -11,7 +11,7 @@ import fencepost
 from compat.calls import answer_calls
 from compat.prices import PRICES, Price, price
 from fencepost import Client
-from fencepost.jobs import Backoff, outbox
+from fencepost.jobs import Backoff, ConcurrencyLimit, outbox
 from fencepost.sql.gate import SqlGate
 
 
@@ -72,6 +72,11 @@ class Site:
         def describe(value) -> None:
             self.sent.append(repr(value))
 
+        @self.queue.job(name="crawl", concurrency=ConcurrencyLimit(1, key=lambda page: page[0]))
+        def crawl(page: str) -> None:
+            self.sent.append(page)
+
+        self.crawl = crawl
         self.describe = describe
         self.task, self.invoice, self.digest = send, invoice, digest
 
@@ -159,6 +164,9 @@ class Site:
 
     def send(self, subject):
         self.task.send(subject)
+
+    def send_limited(self, page):
+        self.crawl.send(page)
 
     def send_in_transaction(self, subject):
         with self.engine.begin() as connection:

@@ -125,6 +125,15 @@ def test_each_job_runs_once_in_the_other_release(pair):
     assert first.work() == []
 
 
+def test_limited_jobs_keep_their_order_although_the_releases_stamp_them_differently(pair):
+    first, second = pair
+    first.send_limited("a1")
+    second.send_limited("a2")
+    first.send_limited("a3")
+    assert second.work() == ["a1", "a2", "a3"]
+    assert first.work() == []
+
+
 @pytest.mark.parametrize("pair", ["rollback"], indirect=True)
 def test_last_release_runs_held_jobs_with_a_long_key_or_no_annotation(pair):
     new, old = pair
