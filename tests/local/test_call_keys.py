@@ -140,3 +140,12 @@ def test_layouts_are_bounded_and_keep_no_argument_alive():
     del shop
     assert reference() is None
     assert len(keys._layouts) <= _MAX_LAYOUTS
+
+
+def test_remembered_variants_tell_bools_from_integers():
+    show = LocalCache(100).cached()(lambda a, b=False: repr((a, b)))
+    calls = [(True, 1), (1, True), (1, 1), (True, True), (True, (1,)), (True, (True,))] * 2
+    assert [show(*call) for call in calls] == [*map(repr, calls)]
+    assert (show(1), show(1, b=0)) == ("(1, False)", "(1, 0)")
+    assert show.invalidate(1, 1)
+    assert not show.invalidate(True, True)

@@ -56,6 +56,7 @@ def test_shared_error_traceback_does_not_grow() -> None:
     cache: LocalCache[str, int] = LocalCache(10)
     flights = cache._store.flights
     flight, _ = flights.join("k", None)
+    flights.join("k", None)
     with pytest.raises(ZeroDivisionError):
         flights._run(flight, lambda: 1 // 0, None)
     flights.by_key["k"], flight.thread = {None: flight}, 0  # Simulate waiters that joined in time.

@@ -6,14 +6,13 @@ These calls then count as the request's task, which awaits each of them.
 """
 
 import asyncio
-import contextlib
 import functools
 import itertools
 import sys
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -76,19 +75,19 @@ def note_loader(loader: object) -> list[set[object]]:
     return noted
 
 
-@contextlib.contextmanager
-def loading() -> Iterator[None]:
-    """Set ``in_loader`` for a block."""
-    was_set = in_loader.get()
-    in_loader.set(True)
-    noted = note_loader(loader := object())
-    try:
-        yield
-    finally:
-        for loaders in noted:
-            loaders.discard(loader)
+class loading:
+    """Sets ``in_loader`` for a block. A generator would cost a tenth of a local miss."""
+
+    def __enter__(self) -> None:
+        self._was_set = in_loader.get()
+        in_loader.set(True)
+        self._noted = note_loader(self)
+
+    def __exit__(self, *_: object) -> None:
+        for loaders in self._noted:
+            loaders.discard(self)
         if in_loader.get():  # The garbage collector closes a coroutine in any context.
-            in_loader.set(was_set)
+            in_loader.set(self._was_set)
 
 
 def follow_anyio() -> None:

@@ -27,6 +27,8 @@ _MAX_LAYOUTS: Final = 64
 """The limit per function, because ``*args`` and ``**kwargs`` allow any number of call shapes."""
 PLAIN_TYPES: Final = frozenset((int, str, bytes, type(None), UUID, Standard.date, timedelta))
 """Equal values of these types are interchangeable."""
+_FLAT_TYPES: Final = PLAIN_TYPES | {bool}
+"""The details of these values follow from their types."""
 
 
 class Cached[**P, R](Protocol):
@@ -160,8 +162,8 @@ class Variant:
     def __init__(self, details: object) -> None:
         self.details = details
 
-    def __hash__(self) -> int:
-        return 0  # A dict lookup with ANY_VARIANT must find every variant.
+    # A dict lookup with ANY_VARIANT must find every variant. A builtin saves a Python call per hit.
+    __hash__ = (0).__hash__
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Variant) and (
@@ -201,7 +203,8 @@ class CallKeys:
         self._signature = signature_of(fn)
         # A wrapper reports the wrapped function's signature, but may supply arguments itself.
         self._is_wrapper = hasattr(fn, "__wrapped__")
-        self._layouts: dict[tuple[object, ...], _Layout] = {}
+        self._layouts: dict[object, _Layout] = {}
+        self._variants: dict[tuple[type, ...], Variant] = {}  # For arguments of _FLAT_TYPES.
         self._takes_any_keyword = True
         self._arity = -1
         """The number of parameters if the positional arguments alone form the key, otherwise -1."""
@@ -224,16 +227,20 @@ class CallKeys:
         elif self._key is not None:
             return self._detailed_key(self._key(*args, **kwargs), _identity(self._key))
         else:
-            shape: tuple[object, ...] = (len(args), *kwargs)
-            if self._takes_any_keyword:  # The function can tell a string enum from an equal name.
-                shape += tuple(map(type, kwargs))
+            shape: Any = len(args)
+            given = args
+            if kwargs:
+                shape = (shape, *kwargs)
+                given += (*kwargs.values(),)
+                if self._takes_any_keyword:  # It can tell a string enum from an equal name.
+                    shape += tuple(map(type, kwargs))
             layout = self._layouts.get(shape)
             if layout is None:
                 if len(self._layouts) >= _MAX_LAYOUTS:
                     self._layouts.clear()
                 layout = self._layouts[shape] = self._layout(len(args), kwargs)
             form, variant = layout.form, layout.variant
-            arguments = values = layout.arrange((*args, *kwargs.values(), *layout.defaults))
+            arguments = values = layout.arrange(given + layout.defaults)
             if layout.keywords is not None:
                 split = len(values) - len(layout.keywords)
                 pairs = zip(layout.keywords, values[split:])  # noqa: B905  # strict= is slow.
@@ -250,6 +257,9 @@ class CallKeys:
         return self._fn, arguments, variant
 
     def _detailed_key(self, arguments: Hashable, form: object) -> tuple[Hashable, ...]:
+        kinds = (*map(type, arguments),) if form is None and type(arguments) is tuple else (object,)
+        if variant := self._variants.get(kinds):
+            return self._fn, arguments, variant
         try:
             hash(arguments)
         except TypeError as error:
@@ -260,7 +270,10 @@ class CallKeys:
         details = _details(arguments)
         if details is None and form is None:
             return self._fn, arguments
-        return self._fn, arguments, Variant((details, form))
+        variant = Variant((details, form))
+        if _FLAT_TYPES.issuperset(kinds) and len(self._variants) < _MAX_LAYOUTS:
+            self._variants[kinds] = variant
+        return self._fn, arguments, variant
 
     def _layout(self, count: int, names: Iterable[str]) -> _Layout:
         """Bind placeholders, and record where each one ends up."""

@@ -21,7 +21,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from time import monotonic
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from fencepost._core import forks
 from fencepost._core.runners import loading
@@ -36,6 +36,7 @@ from fencepost.observe import log
 
 Scope = asyncio.AbstractEventLoop | None
 """The event loop that runs a load, or None for threads."""
+_READ_ONCE: Final = (CoroutineType, Iterator, AsyncIterator)
 
 
 class Flight:
@@ -49,7 +50,7 @@ class Flight:
         self.thread = threading.get_ident()
         self.task: asyncio.Task[None] | None = None
         self.waiters = 0
-        self.finished = threading.Event()
+        self.finished: threading.Event | None = None  # The first thread that waits creates it.
         self.result: Any = None
         self.reusable = False  # Whether waiters may use `result`. Otherwise they load again.
         self.error: Exception | None = None
@@ -98,6 +99,8 @@ class Flights:
         """Return the flight for a key, and whether the caller must start it."""
         current = self._current(key, scope)
         if current is not None and (current.time_left() or current.runs_caller()):
+            if scope is None and current.finished is None:
+                current.finished = threading.Event()
             return current, False
         # Create the flight first, so that a RecursionError here leaves nothing registered.
         flight = Flight(key, scope, monotonic() + self._takeover_after)
@@ -116,9 +119,10 @@ class Flights:
         return True
 
     def remove(self, flight: Flight) -> None:
-        if self._current(flight.key, flight.scope) is flight:
-            del self.by_key[flight.key][flight.scope]
-            if not self.by_key[flight.key]:
+        flights = self.by_key.get(flight.key, {})
+        if flights.get(flight.scope) is flight:
+            del flights[flight.scope]
+            if not flights:
                 del self.by_key[flight.key]
 
     def detach(self, key: Hashable) -> None:
@@ -146,7 +150,7 @@ class Flights:
             if is_new:
                 return self._run(flight, loader, lifetime)
             _reject_recursion(flight)
-            if flight.finished.wait(flight.time_left()):
+            if flight.finished and flight.finished.wait(flight.time_left()):
                 flight.raise_error()
                 if flight.reusable:
                     return flight.result
@@ -212,8 +216,10 @@ class Flights:
             self._fail(flight, error)
             raise
         finally:
-            self._store.unregister(flight)  # A waiter that retries must not find this flight again.
-            flight.finished.set()
+            # In this order, no waiter can join after the check, or find this flight on its retry.
+            self._store.unregister(flight)
+            if flight.finished:
+                flight.finished.set()
 
     async def _arun(
         self, flight: Flight, loader: Callable[[], Any], lifetime: float | None
@@ -264,12 +270,14 @@ def is_reusable(result: object) -> bool:
     Raises:
         Refused: The result is a generator or a coroutine, so the loader's work has not run yet.
     """
+    if not isinstance(result, _READ_ONCE):
+        return True
     if isinstance(result, CoroutineType):
         result.close()  # Avoid a "never awaited" warning.
         raise Refused("cannot cache a coroutine; use aget_or_load() or decorate an async function")
     if isinstance(result, GeneratorType | AsyncGeneratorType):
         raise Refused("cannot cache a generator, because it can be read only once; return a list")
-    if not isinstance(result, Iterator | AsyncIterator) or _is_shared_resource(result):
+    if _is_shared_resource(result):
         return True
     _warn_once(type(result).__qualname__)
     return False

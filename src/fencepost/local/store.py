@@ -144,7 +144,8 @@ class Store:
 
     def unregister(self, flight: Flight) -> None:
         """Stop new callers from joining a flight that has ended."""
-        self._update(self._unregister, flight)
+        if self.flights.by_key:  # Usually, its publication has removed it.
+            self._update(self._unregister, flight)
 
     def _update(self, change: Callable[..., Removed], *args: Any) -> None:
         """Apply a change under the lock, then report the removed entries to ``on_evict``."""
@@ -177,7 +178,8 @@ class Store:
         return self._put(key, value, lifetime, weight)
 
     def _put(self, key: Hashable, value: Any, lifetime: float | None, weight: int) -> Removed:
-        removed: Removed = self._sweep(_SWEEP_LIMIT) if self.expiry.heap else []
+        heap = self.expiry.heap
+        removed: Removed = self._sweep(_SWEEP_LIMIT) if heap and heap[0][0] <= self.timer() else []
         entry = self.table.get(key)
         if weight > self.maxsize:
             if entry is not None:
