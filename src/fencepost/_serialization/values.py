@@ -25,8 +25,8 @@ PLAIN_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes, list, 
 """The types that msgpack represents directly."""
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes, Standard.date, uuid.UUID})
-_LEAVES: Final = _SCALARS | {float, decimal.Decimal, Standard.datetime}
-_BUILTIN: Final = _LEAVES - {uuid.UUID} | {*CONTAINERS}
+LEAVES: Final = _SCALARS | {float, decimal.Decimal, Standard.datetime}
+_BUILTIN: Final = LEAVES - {uuid.UUID} | {*CONTAINERS}
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
 _MAX_DEPTH: Final = 200
 _FEW_PARTS: Final = 24
@@ -161,11 +161,11 @@ def _expanded_size(value: Any) -> int:
             if type(builtin) is dict:
                 contents = chain(builtin, builtin.values())
             children = [*islice(contents, _MAX_PARTS)]  # The limit bounds the memory.
-            leaves = [child for child in children if type(child) in _LEAVES]
+            leaves = [child for child in children if type(child) in LEAVES]
             sizes[id(part)] = sum(map(operator.length_hint, [builtin, *leaves]))
             sizes[id(part)] += len("0.0") * operator.countOf(map(type, leaves), float)
             sizes[id(part)] += _decimal_size(leaves)
-            nested = [child for child in children if type(child) not in _LEAVES]
+            nested = [child for child in children if type(child) not in LEAVES]
             pending.append((part, nested))
             pending += {id(child): (child, None) for child in nested}.values()
     return min(sizes[id(value)], sys.maxsize)
@@ -243,7 +243,7 @@ def parts_of(value: Any) -> Collection[Any]:
         return []
     seen: dict[int, Any] = {}
     level: list[Any] = [value]
-    while new := {id(p): p for p in level if type(p) not in _LEAVES and id(p) not in seen}:
+    while new := {id(p): p for p in level if type(p) not in LEAVES and id(p) not in seen}:
         seen |= new
         kinds: Iterable[Any] = map(type, new.values())
         level = [*chain.from_iterable(map(operator.call, map(_parts_getter, kinds), new.values()))]
@@ -279,18 +279,21 @@ def _attribute_values(item: Any) -> Iterable[Any]:
         return ()
 
 
+def are_alike(original: Any, copy: Any) -> bool:
+    """Return whether two values are the same builtin data, at C speed. Any buffer counts as bytes."""
+    try:
+        return type(original) is type(copy) and marshal.dumps(copy, 2) == marshal.dumps(original, 2)
+    except ValueError:
+        return False
+
+
 def differences(original: Any, copy: Any, kinds: Set[Any] | None = None) -> list[tuple[Any, Any]]:
     """Return the pairs of parts in which ``copy`` differs from ``original`` in value or type.
 
     ``kinds`` is what ``measure`` has met in the original, if the caller has that.
     """
-    with contextlib.suppress(ValueError):
-        # Version 2 of marshal compares builtin data at C speed, but takes any buffer for bytes.
-        is_alike = type(original) is type(copy) and marshal.dumps(original, 2) == marshal.dumps(
-            copy, 2
-        )
-        if is_alike and (kinds or measure(original, only=_BUILTIN)[1]) <= _BUILTIN:
-            return []
+    if are_alike(original, copy) and (kinds or measure(original, only=_BUILTIN)[1]) <= _BUILTIN:
+        return []
     comparison = _Comparison()
     try:
         comparison.compare([original], [copy])
