@@ -263,3 +263,28 @@ def test_previews_reuse_their_statement(likes, engine):
     likes.likers_many([5, 1], limit=1)
     first, second = (each for each in statements if "UNION" in str(each))
     assert first is second
+
+
+@pytest.mark.parametrize("pending", [True, False])
+def test_later_page_rechecks_its_rows_only_if_one_of_its_items_is_changing(likes, engine, pending):
+    for item in range(1, 7):
+        likes.like(item, "ann")
+        likes.drain()
+    after = likes.liked_by("ann", 2).after
+    likes.like(12, "bob")
+    statements = []
+    event.listen(engine, "before_cursor_execute", lambda *seen: statements.append(seen[2]))
+    assert likes.liked_by("ann", 2, after, pending=pending).items == [4, 3]
+    assert len([each for each in statements if likes_table.name in each]) == 1
+    likes.unlike(4, "ann")
+    assert likes.liked_by("ann", 2, after, pending=pending).items == [3]
+
+
+def test_first_pages_reuse_their_statement(likes, engine):
+    statements = []
+    likes.liked_by("ann")
+    event.listen(engine, "before_execute", lambda *seen: statements.append(seen[1]))
+    likes.liked_by("bob", limit=3)
+    likes.liked_by("eve", limit=1)
+    first, second = (each for each in statements if "liked_at DESC" in str(each))
+    assert first is second

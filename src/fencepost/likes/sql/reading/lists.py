@@ -39,7 +39,8 @@ def page(
     connection: sa.Connection,
     tables: LikeTables,
     id_column: Any,
-    where: sa.ColumnElement[bool],
+    owner: Id,
+    kind: str | None,
     limit: int,
     after: Cursor | None,
 ) -> list[Like]:
@@ -49,28 +50,39 @@ def page(
         connection: The connection to query.
         tables: The store's tables.
         id_column: The column whose values are listed.
-        where: Selects the item or user whose list this is.
+        owner: The item or user whose list this is.
+        kind: The key of the kind to list, or None for likes.
         limit: The maximum number of rows.
         after: The last row of the previous page.
     """
     rows: list[Like] = []
     unique = tables.keys.read(connection).unique
-    id_column, at, where = _entries(tables, id_column, where, unique=unique)
+    id_column, at, timed, untimed = _page_queries(tables, id_column, unique=unique)
+    parameters = _parameters(tables, [(owner, limit, kind)])
     nullable = tables.liked_at is not None and tables.liked_at.nullable
     unit = tables.liked_at_unit
     if at is not None and not (nullable and after is not None and after.at_us == NO_TIME):
-        timed = _timed(id_column, at, where)
         if after is not None:
             timed = timed.where(_after_cursor(tables, id_column, at, after))
-        found = _fetch(connection, tables, timed.limit(limit), {})
+        found = _fetch(connection, tables, timed, parameters)
         rows = [Like(id_, microseconds(time, tables.liked_at, unit)) for id_, time in found]
         if len(rows) == limit or not nullable:
             return rows
         after = None
-    untimed = _untimed(id_column, at, where).limit(limit - len(rows))
+    parameters["fencepost_limit_0"] -= len(rows)
     if after is not None:
         untimed = untimed.where(id_column < after.id)
-    return rows + [Like(id_, NO_TIME) for id_ in connection.scalars(untimed)]
+    return rows + [Like(id_, NO_TIME) for id_ in connection.scalars(untimed, parameters)]
+
+
+@functools.lru_cache(maxsize=64)
+def _page_queries(tables: LikeTables, id_column: Any, *, unique: bool) -> tuple[Any, Any, Any, Any]:
+    """Return a list's id and time columns, and its queries for rows with and without a time."""
+    where = _of_list(tables, 0, of_user=id_column is tables.like_item)
+    id_column, at, where = _entries(tables, id_column, where, unique=unique)
+    limit = sa.bindparam("fencepost_limit_0", type_=sa.Integer())
+    timed = None if at is None else _timed(id_column, at, where).limit(limit)
+    return id_column, at, timed, _untimed(id_column, at, where).limit(limit)
 
 
 def first_likers(
@@ -139,8 +151,8 @@ def _padded(lists: Sequence[_FirstPage]) -> Sequence[_FirstPage]:
 
 def _parameters(tables: LikeTables, lists: Sequence[_FirstPage]) -> dict[str, Any]:
     parameters: dict[str, Any] = {}
-    for number, (item, limit, kind) in enumerate(lists):
-        parameters[f"fencepost_item_{number}"] = item
+    for number, (owner, limit, kind) in enumerate(lists):
+        parameters[f"fencepost_owner_{number}"] = owner
         parameters[f"fencepost_limit_{number}"] = limit
         if kind is not None and tables.kinds is not None:
             parameters[f"fencepost_kind_{number}"] = tables.kinds.value(kind)
@@ -177,12 +189,13 @@ def _newest_first(rows: Any) -> Any:
     return sa.select(rows).order_by(*order, user.desc())
 
 
-def _of_list(tables: LikeTables, number: int) -> sa.ColumnElement[bool]:
-    parameter = f"fencepost_item_{number}"
-    of_item = equals_parameter(tables.dialect, tables.like_item, parameter, tables.item_ids.kind)
+def _of_list(tables: LikeTables, number: int, *, of_user: bool = False) -> sa.ColumnElement[bool]:
+    column = tables.like_user if of_user else tables.like_item
+    ids = tables.user_ids if of_user else tables.item_ids
+    where = equals_parameter(tables.dialect, column, f"fencepost_owner_{number}", ids.kind)
     if (kinds := tables.kinds) is not None:
-        of_item &= kinds.listing(sa.bindparam(f"fencepost_kind_{number}", type_=kinds.column.type))
-    return of_item
+        where &= kinds.listing(sa.bindparam(f"fencepost_kind_{number}", type_=kinds.column.type))
+    return where
 
 
 def _likers_queries(

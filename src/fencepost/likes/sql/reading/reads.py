@@ -208,8 +208,7 @@ class Reads:
         tables = self._tables
         if after is not None:  # The cursor is caller input, so validate and convert its id.
             after = Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
-        of_item = of_kind(tables, equals(connection, tables.like_item, item), kind)
-        rows = page(connection, tables, tables.like_user, of_item, limit, after)
+        rows = page(connection, tables, tables.like_user, item, kind, limit, after)
         states = self.states(connection, [(item, user) for user in among])
         return Listed(rows, [user for user in among if has(states.get((item, user)), kind)])
 
@@ -225,8 +224,7 @@ class Reads:
         tables = self._tables
         if after is not None:
             after = Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
-        of_user = of_kind(tables, equals(connection, tables.like_user, user), kind)
-        rows = page(connection, tables, tables.like_item, of_user, limit, after)
+        rows = page(connection, tables, tables.like_item, user, kind, limit, after)
         states = self.states(connection, [(item, user) for item in among])
         return Listed(rows, [item for item in among if has(states.get((item, user)), kind)])
 
