@@ -157,7 +157,8 @@ class SyncPort:
         if current_cutoff() is not None:
             with applying(None):
                 return await SyncPort.call(self, fn, *args)
-        if not inspect.iscoroutinefunction(fn):
+        # Only a marked function needs this slow test. The result of any other shows what it is.
+        if not (getattr(fn, "__dict__", None) and inspect.iscoroutinefunction(fn)):
             result = fn(*args) if _current.stopped is None else _call_from_background(fn, args)
             if not inspect.iscoroutine(result):
                 return result

@@ -68,6 +68,15 @@ def test_each_change_covers_the_second_slot(cache, count_entries, change):
     assert count_entries() <= 2
 
 
+def test_clear_of_a_function_with_one_key_covers_the_second_slot(cache):
+    numbers = itertools.count()
+    total = cache.cached("total")(lambda session: next(numbers))
+    sessions = [Session(sa.create_engine("sqlite://")) for _ in range(2)]
+    assert [*map(total, sessions * 2)] == [0, 1, 0, 1]
+    total.clear()
+    assert [*map(total, sessions)] == [2, 3]
+
+
 def test_control_slot_without_the_token_survives_an_invalidation(cache, monkeypatch):
     second_slot = ReadOptions.second_slot
     monkeypatch.setattr(ReadOptions, "second_slot", lambda read, key, _: second_slot(read, key, ""))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.adapters.cache import both_apis
+from support.adapters.cache import both_apis, only_threads
 
 
 @pytest.fixture
@@ -45,3 +45,24 @@ async def test_tagged_hits_take_one_round_trip_and_no_script(api, trips):
     assert trips == [["get"] * 3]
     await api.invalidate_tags("t")
     assert await api.get_many("ab", lambda keys: {}, tags=["t"]) == {}
+
+
+@only_threads
+@pytest.mark.parametrize("key", [None, "settings"])
+async def test_clear_of_a_function_with_one_key_takes_one_round_trip(api, trips, key):
+    results = iter("ab")
+    settings = api.cache.cached(key)(lambda: next(results))
+    settings.clear()  # A cache also checks its number of shards from time to time.
+    assert settings() == settings() == "a"
+    trips.clear()
+    settings.clear()
+    assert trips == [["invalidate"]]
+    assert settings() == "b"
+
+
+@both_apis
+async def test_clear_scans_in_large_steps_and_removes_in_small_ones(api, trips):
+    await api.set_many(dict.fromkeys(range(1200), 1))
+    trips.clear()
+    await api.clear()
+    assert [len(trip) for trip in trips if "invalidate" in trip] == [500, 500, 200]
