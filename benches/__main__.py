@@ -26,6 +26,7 @@ from benches import (
     large_values,
     like_workers,
     likes,
+    local,
     lock,
     models,
     own_queries,
@@ -34,6 +35,7 @@ from benches import (
     small_server,
     sync_jobs,
     tables,
+    write_strategies,
 )
 from benches.peers import NotInstalled
 from benches.rounds import Settings
@@ -43,7 +45,9 @@ SECTIONS = {  # The function that measures each section, and the software that i
     "cache": (cache.operations, ["valkey-glide"]),
     "busy_key": (cache.busy_key, []),
     "models": (models.run, ["cashews", "pydantic"]),
-    "sync_functions": (functions.run, [*functions.PEERS, *functions.LOCAL_PEERS]),
+    "sync_functions": (functions.run, functions.PEERS),
+    "in_process": (local.run, local.PEERS),
+    "write_strategies": (write_strategies.run, ["PostgreSQL", "psycopg", "SQLAlchemy"]),
     "large_values": (large_values.run, []),
     "django": (django_cache.run, ["Django", "django-redis"]),
     "own_queries": (own_queries.run, ["PostgreSQL", "psycopg", "SQLAlchemy", "Django"]),

@@ -9,7 +9,6 @@ from support.servers.valkey import ServerProcess
 PEERS = ("Flask-Caching", "dogpile.cache")
 CALL_PEERS = ("Flask-Caching", "Flask-Caching memoize", "dogpile.cache")
 INVALIDATION_PEERS = ("Flask-Caching delete_memoized", "Flask-Caching delete", "dogpile.cache")
-LOCAL_PEERS = ("cachetools",)
 NETWORK_DELAY = 0.0003
 """The seconds that a proxy adds to each round trip of a site's workload."""
 SITE_WORKLOADS = {
@@ -23,15 +22,10 @@ WORKLOADS = {
     "Invalidation, 1 argument": "invalidate_user",
     "Invalidation, 3 arguments": "invalidate_page",
 }
-LOCAL_WORKLOADS = {
-    "In-process hits": "hit",
-    "In-process hits, keyword": "keyword",
-    "In-process misses": "miss",
-}
 
 
 def run(settings: Settings) -> Iterator[Row]:
-    """Measure functions that are cached on a server, and then in the process."""
+    """Measure functions that are cached on a server."""
     settings = settings.with_half_the_rounds()
     for work, workload in SITE_WORKLOADS.items():
         with ServerProcess(port=0) as server, delayed(server.port, NETWORK_DELAY) as port:
@@ -45,5 +39,3 @@ def run(settings: Settings) -> Iterator[Row]:
             yield compare_clients(
                 work, "functions", peers, settings, None, url=server.url, workload=workload
             )
-    for work, workload in LOCAL_WORKLOADS.items():
-        yield compare_clients(work, "local", LOCAL_PEERS, settings, None, workload=workload)

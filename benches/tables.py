@@ -25,14 +25,19 @@ SUMMARY = {  # The rows that open docs/benchmarks.md, with the descriptions that
         "Function, misses": "Misses of a function",
         "Invalidation, 1 argument": "Invalidations of a call with one argument",
         "Invalidation, 3 arguments": "Invalidations of a call with three arguments",
-        "In-process misses": "In-process misses",
+    },
+    "[Cache](benchmark-details.md#in-process)": {"In-process misses": "In-process misses"},
+    "[Cache](benchmark-details.md#write-strategies)": {
+        "Write-through": "Write-through with an `UPDATE`",
+        "Write-around": "Write-around with an `UPDATE`",
+        "Write-behind": "Write-behind with its batches of `UPDATE`",
     },
     "[Locks](benchmark-details.md#locks-jobs-http-and-django)": {
         "Lock, 1 thread": "Acquire and release in one thread",
     },
     "[Jobs](benchmark-details.md#sync-jobs)": {
         "Send a job": "Sending a job",
-        "No-op jobs, 10 threads": "No-op jobs in threads",
+        "No-op jobs, 10 threads": "No-op native jobs in threads",
         "10 ms jobs, 10 threads": "10 ms jobs in threads",
         "No-op jobs, 2 workers of 10 threads": "No-op jobs in two threaded workers",
         "10 ms jobs, 2 workers of 10 threads": "10 ms jobs in two threaded workers",

@@ -59,3 +59,15 @@ async def cachetools(workload: str) -> AsyncIterator[RunRound]:
     from cachetools import TTLCache, cached
 
     yield _rounds(cached(TTLCache(SIZE, TTL), lock=threading.Lock()), workload)
+
+
+async def cachetools_with_a_condition(workload: str) -> AsyncIterator[RunRound]:
+    from cachetools import TTLCache, cached
+
+    yield _rounds(cached(TTLCache(SIZE, TTL), condition=threading.Condition()), workload)
+
+
+async def cachebox(workload: str) -> AsyncIterator[RunRound]:
+    from cachebox import TTLCache, cached
+
+    yield _rounds(cached(TTLCache(SIZE, TTL)), workload)
