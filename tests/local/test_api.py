@@ -442,3 +442,19 @@ def test_import_loads_no_optional_dependency() -> None:
     code = "import sys, fencepost.local; print({'redis', 'sqlalchemy', 'click'} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"
+
+
+def test_sweep_follows_each_change_of_a_lifetime() -> None:
+    now = [0.0]
+    expired: list[str] = []
+    cache: LocalCache[str, int] = LocalCache(
+        10, timer=lambda: now[0], on_evict=lambda key, *_: expired.append(key)
+    )
+    lifetimes = {"longer": (1, 3), "shorter": (4, 1), "both": (5, 1, 2), "never": (1, None)}
+    for key, ttls in lifetimes.items():
+        for ttl in ttls:
+            cache.set(key, 0, ttl=ttl)
+    for now[0], keys in (1, ["shorter"]), (2, ["both"]), (3, ["longer"]), (9, []):
+        expired.clear()
+        cache.expire()
+        assert expired == keys

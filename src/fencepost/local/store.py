@@ -26,7 +26,10 @@ _SWEEP_LIMIT: Final = 8  # Expired entries to remove per write.
 
 
 class Expiry:
-    """A heap of expiry times. Overwritten and removed entries leave stale records in it."""
+    """A heap with a record for each entry that expires, at or before its expiry time.
+
+    Extending an entry thus needs no new record. Removed entries leave stale records in the heap.
+    """
 
     __slots__ = ("_sequence", "heap")
 
@@ -41,7 +44,11 @@ class Expiry:
         """
         heappush(self.heap, (expires_at, next(self._sequence), entry))
         if len(self.heap) > 2 * cache_size + _SLACK:
-            live = {id(record[2]): record for record in self.heap if _is_current(record)}
+            live = {
+                each: (each.expires_at, sequence, each)
+                for _, sequence, each in self.heap
+                if each.queue_id and each.expires_at is not None
+            }
             self.heap = list(live.values())
             heapify(self.heap)
 
@@ -49,15 +56,14 @@ class Expiry:
         """Remove and yield expired entries, up to ``limit`` unless it is None."""
         heap = self.heap
         while heap and heap[0][0] <= now and (limit is None or limit > 0):
-            record = heappop(heap)
-            if _is_current(record):
+            _, sequence, entry = heappop(heap)
+            if not entry.queue_id or entry.expires_at is None:
+                continue
+            if entry.expires_at > now:
+                heappush(heap, (entry.expires_at, sequence, entry))
+            else:
                 limit = None if limit is None else limit - 1
-                yield record[2]
-
-
-def _is_current(record: tuple[float, int, Entry]) -> bool:
-    expires_at, _, entry = record
-    return bool(entry.queue_id) and entry.expires_at == expires_at
+                yield entry
 
 
 class Store:
@@ -187,6 +193,7 @@ class Store:
             self.evicted += 1
             return [*removed, (Entry(key, value, weight), "evicted")]
         expires_at = None if lifetime is None else self.timer() + lifetime
+        recorded = None if entry is None else entry.expires_at
         if entry is None:
             entry = Entry(key, value, weight)
             entry.expires_at = expires_at
@@ -200,7 +207,7 @@ class Store:
             entry.value = value
             entry.expires_at = expires_at
             evicted = self.policy.reweigh(entry, weight)
-        if expires_at is not None:
+        if expires_at is not None and (recorded is None or recorded > expires_at):
             self.expiry.add(entry, expires_at, len(self.table))
         for victim in evicted:
             removed.append(self._evict(victim))
