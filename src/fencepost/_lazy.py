@@ -8,10 +8,9 @@ import contextlib
 import importlib
 import importlib.util
 import os
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from types import LazyImportType
 from typing import Any, Final
 
@@ -20,30 +19,50 @@ _importing: Final[dict[object, int]] = {}
 """The thread of each import in progress. A lock would deadlock with Python's own import locks."""
 
 
-def load(module: str) -> Any:
-    """Import a module. Another thread's fork waits, because its child could not finish the import."""
+@contextlib.contextmanager
+def _delaying_forks() -> Iterator[None]:
     token = object()
     try:
         _importing[token] = threading.get_ident()
-        return importlib.import_module(module)
+        yield
     finally:
         _importing.pop(token, None)
 
 
-def attribute(package: str, name: str, exports: Mapping[str, str] | None = None) -> Any:
-    """Import and return a submodule of a package, or a name that ``exports`` maps to its module.
+def load(module: str) -> Any:
+    """Import a module. Another thread's fork waits, because its child could not finish the import."""
+    with _delaying_forks():
+        return importlib.import_module(module)
+
+
+def submodule(package: str, name: str) -> Any:
+    """Import and return a submodule of a package.
 
     Raises:
-        AttributeError: The package has no such attribute.
+        AttributeError: The package has no such module.
     """
-    if exports and name in exports:
-        value = getattr(load(exports[name]), name)
-        setattr(sys.modules[package], name, value)
-        return value
     may_be_module = name.isidentifier() and not name.startswith("__")
     if may_be_module and importlib.util.find_spec(f"{package}.{name}"):
         return load(f"{package}.{name}")
     raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+
+def export(names: dict[str, Any]) -> None:
+    """Make a fork wait for the ``lazy`` imports in a package's ``__all__``, as it does for ``load``.
+
+    The package's submodules also become attributes that are imported on first use.
+    """
+    deferred = [name for name in names["__all__"] if type(names[name]) is LazyImportType]
+    exports = {name: names.pop(name) for name in deferred}
+
+    def get(name: str) -> object:
+        if name not in exports:
+            return submodule(names["__name__"], name)
+        with _delaying_forks():
+            return names.setdefault(name, exports[name].resolve())
+
+    names["__getattr__"] = get
+    names["__dir__"] = lambda: sorted({*names, *exports})
 
 
 def imported_names(names: dict[str, Any]) -> Callable[[], list[str]]:

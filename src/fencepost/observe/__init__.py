@@ -28,11 +28,11 @@ else:
         if name == "__all__":
             return [export for module in modules for export in module.__all__]
         if name in _MODULES or name.startswith("_"):
-            return _lazy.attribute(__name__, name)
+            return _lazy.submodule(__name__, name)
         for module in modules:
             if name in module.__all__:
                 return globals().setdefault(name, getattr(module, name))
-        return _lazy.attribute(__name__, name)
+        return _lazy.submodule(__name__, name)
 
     def __dir__() -> list[str]:
         return sorted({*__getattr__("__all__"), *globals()})

@@ -27,23 +27,12 @@ from fencepost import _lazy
 from fencepost.integrations.django.cache.backend import FencepostCache
 from fencepost.integrations.django.clients import get_async_client, get_client
 from fencepost.integrations.django.db import transactions as _transactions
+lazy from fencepost.integrations.django.cache.raw import get_redis_connection
+lazy from fencepost.integrations.django.cache.transition import TransitionCache
 
 if TYPE_CHECKING:
     # translation.py imports this by name, which PyInstaller cannot follow.
     import fencepost.integrations.django.errors  # noqa: F401
-    from fencepost.integrations.django.cache.raw import get_redis_connection
-    from fencepost.integrations.django.cache.transition import TransitionCache
-else:
-    _EXPORTS = {
-        "get_redis_connection": "fencepost.integrations.django.cache.raw",
-        "TransitionCache": "fencepost.integrations.django.cache.transition",
-    }
-
-    def __getattr__(name: str) -> object:
-        return _lazy.attribute(__name__, name, _EXPORTS)
-
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
 
 
 __all__ = [
@@ -54,3 +43,4 @@ __all__ = [
     "get_redis_connection",
 ]
 _lazy.import_now(_transactions)  # It must see a transaction begin before any cache is used.
+_lazy.export(globals())
