@@ -111,6 +111,7 @@ def read_contract(text: str) -> Contract:
     )
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Call[T]:
     """One request to one server, with the parser for its reply.
 
@@ -119,48 +120,23 @@ class Call[T]:
     ``OtherServer`` without sending. A decision based on one server's state is thus never applied to
     another.
 
-    Treat a call as immutable. It is a plain class because a frozen dataclass is slower to build.
+    Treat a call as immutable. It is not frozen, because a frozen dataclass is slower to build.
     There are three exceptions. ``packed`` caches the wire encoding of a command that is sent often.
     ``fallback`` marks a call whose sender can do without the server, as ``with_fallback()`` does.
     ``within`` shortens the call timeout for connecting and retrying, to that many seconds.
     """
 
-    __slots__ = (
-        "args",
-        "fallback",
-        "keys",
-        "only",
-        "packed",
-        "parse",
-        "resend",
-        "script",
-        "stamped",
-        "verb",
-        "within",
-    )
-
-    def __init__(
-        self,
-        verb: str,
-        args: tuple[Any, ...],
-        parse: Callable[[Any], T],
-        keys: tuple[str, ...] = (),
-        script: Script[Any] | None = None,
-        resend: bool = False,
-        stamped: bool = False,
-        only: str = "",
-    ) -> None:
-        self.verb = verb
-        self.args = args
-        self.parse = parse
-        self.keys = keys
-        self.script = script
-        self.resend = resend
-        self.stamped = stamped
-        self.only = only
-        self.packed = b""
-        self.fallback = False
-        self.within = math.inf
+    verb: str
+    args: tuple[Any, ...]
+    parse: Callable[[Any], T]
+    keys: tuple[str, ...] = ()
+    script: Script[Any] | None = None
+    resend: bool = False
+    stamped: bool = False
+    only: str = ""
+    packed: bytes = field(default=b"", init=False)
+    fallback: bool = field(default=False, init=False)
+    within: float = field(default=math.inf, init=False)
 
     def words(
         self, identity: str = "", flagged: bool = True, whole: bool = False

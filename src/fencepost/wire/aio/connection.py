@@ -16,6 +16,7 @@ import socket
 from collections import deque
 from collections.abc import Callable
 from copy import copy
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from time import monotonic
@@ -49,16 +50,13 @@ _inherited_transports: list[asyncio.Transport] = []
 shares the parent's epoll instance, so closing them would unregister the parent's sockets."""
 
 
+@dataclass(slots=True, weakref_slot=True, eq=False, repr=False)
 class AsyncConnection(asyncio.BufferedProtocol):
     """A connection on one event loop. Use ``open_connection`` to create one.
 
-    Args:
-        loop: The event loop.
-        server: The server's URL, for messages.
-        options: Timeouts and limits.
-        on_lost: Called once, when the connection ends or is retired.
-
     Attributes:
+        loop: The event loop that the connection belongs to.
+        server: The server's URL, for messages.
         waiting: For each unanswered request, in order, the futures that await its reply.
         pending_bytes: Size of the written requests that are unanswered.
         open: Whether the connection accepts more requests now.
@@ -71,100 +69,54 @@ class AsyncConnection(asyncio.BufferedProtocol):
         on_checked: Receives ``server`` and ``info`` after each health check.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_answered",
-        "_arrived",
-        "_batch_deadline",
-        "_batches",
-        "_buffer",
-        "_closed",
-        "_deadline_timer",
-        "_flush_scheduled",
-        "_health_requests",
-        "_health_timer",
-        "_in_grace",
-        "_joinable",
-        "_last_read",
-        "_loop",
-        "_on_lost",
-        "_options",
-        "_paused",
-        "_pid",
-        "_reader",
-        "_restarted",
-        "_sent",
-        "_sequential",
-        "_socket",
-        "_transport",
-        "_unwritten",
-        "_view",
-        "_writes",
-        "descriptor",
-        "info",
-        "is_bulk",
-        "lost",
-        "offset_ms",
-        "on_capacity",
-        "on_checked",
-        "open",
-        "pending_bytes",
-        "receiving_until",
-        "retired",
-        "server",
-        "waiting",
-    )
+    loop: asyncio.AbstractEventLoop
+    server: str
+    _options: WireOptions
+    _on_lost: OnLost  # It is called once, when the connection ends or is retired.
+    _pid: int = field(default_factory=os.getpid)
+    _reader: Any = field(default_factory=resp.make_reader)
+    _buffer: bytearray = field(default_factory=lambda: bytearray(_READ_BYTES))
+    _view: memoryview = field(init=False)
+    _unwritten: list[bytes] = field(default_factory=list)
+    # The shared reads that are still unwritten.
+    _joinable: dict[bytes, list[asyncio.Future[Any]]] = field(default_factory=dict)
+    # For each write: the sequence number of its last request, its deadline and its size.
+    _writes: deque[tuple[int, float, int]] = field(default_factory=deque)
+    _sent: int = 0
+    _answered: int = 0
+    _arrived: int = 0  # The bytes of the reply that is incomplete.
+    # The sequence numbers of each batch, from 0.
+    _batches: deque[range] = field(default_factory=deque)
+    _batch_deadline: float | None = None
+    _restarted: range = range(0)  # The requests whose deadline is ``receiving_until``.
+    receiving_until: float = 0.0
+    is_bulk: bool = False
+    _health_requests: int = 0
+    _last_read: float = field(init=False)
+    _flush_scheduled: bool = False
+    _sequential: bool = True  # Whether the last scheduled write had a single caller.
+    _paused: bool = False
+    _in_grace: bool = False
+    _deadline_timer: asyncio.TimerHandle | None = None
+    _health_timer: asyncio.TimerHandle | None = None
+    _transport: asyncio.Transport | None = None
+    _socket: socket.socket | None = None
+    _closed: asyncio.Future[None] | None = None
+    descriptor: int = -1
+    info: handshake.ServerInfo = field(default_factory=lambda: handshake.ServerInfo("", (), 3))
+    waiting: deque[list[asyncio.Future[Any]]] = field(default_factory=deque)
+    pending_bytes: int = 0
+    open: bool = True
+    lost: str = ""
+    retired: str = ""
+    offset_ms: float = 0.0
+    on_capacity: Callable[[], None] | None = None
+    on_checked: handshake.OnChecked | None = None
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, server: str, options: WireOptions, on_lost: OnLost
-    ) -> None:
-        self._loop = loop
-        self._options = options
-        self._on_lost = on_lost
-        self._pid = os.getpid()
-        self._reader = resp.make_reader()
-        self._buffer = bytearray(_READ_BYTES)
+    def __post_init__(self) -> None:
         # asyncio's TLS layer reads into slices of the buffer, and a bytearray slice is a copy.
         self._view = memoryview(self._buffer)
-        self._unwritten: list[bytes] = []
-        self._joinable: dict[bytes, list[asyncio.Future[Any]]] = {}  # Unwritten shared reads.
-        # For each write: the sequence number of its last request, its deadline and its size.
-        self._writes: deque[tuple[int, float, int]] = deque()
-        self._sent = 0
-        self._answered = 0
-        self._arrived = 0  # The bytes of the reply that is incomplete.
-        self._batches: deque[range] = deque()  # The sequence numbers of each batch, from 0.
-        self._batch_deadline: float | None = None
-        self._restarted = range(0)  # The requests whose deadline is ``receiving_until``.
-        self.receiving_until = 0.0
-        self.is_bulk = False
-        self._health_requests = 0
         self._last_read = clock()
-        self._flush_scheduled = False
-        self._sequential = True  # Whether the last scheduled write had a single caller.
-        self._paused = False
-        self._in_grace = False
-        self._deadline_timer: asyncio.TimerHandle | None = None
-        self._health_timer: asyncio.TimerHandle | None = None
-        self._transport: asyncio.Transport | None = None
-        self._socket: socket.socket | None = None
-        self._closed: asyncio.Future[None] | None = None
-        self.server = server
-        self.descriptor = -1
-        self.info = handshake.ServerInfo("", (), 3)
-        self.waiting: deque[list[asyncio.Future[Any]]] = deque()
-        self.pending_bytes = 0
-        self.open = True
-        self.lost = ""
-        self.retired = ""
-        self.offset_ms = 0.0
-        self.on_capacity: Callable[[], None] | None = None
-        self.on_checked: handshake.OnChecked | None = None
-
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop that the connection belongs to."""
-        return self._loop
 
     # Requests
 
@@ -176,7 +128,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         """
         if self.lost or self.retired:
             raise unsent(self.lost or self.retired)
-        future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
+        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
         idle = not self.waiting
         try:
             self.waiting.append([future])
@@ -185,7 +137,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
                 self._flush()
             elif not self._flush_scheduled:
                 self._flush_scheduled = True
-                self._loop.call_soon(self._scheduled_flush)
+                self.loop.call_soon(self._scheduled_flush)
         except BaseException:
             future.cancel()
             self.abort(_INTERRUPTED)
@@ -199,7 +151,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
         """
         callers = self._joinable.get(packed)
         if callers is not None:
-            future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
+            future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
             callers.append(future)
             return future
         future = self.send(packed)
@@ -241,7 +193,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
             if self.pending_bytes >= self._options.max_bytes:
                 self.open = False
             if self._deadline_timer is None:
-                self._deadline_timer = self._loop.call_later(
+                self._deadline_timer = self.loop.call_later(
                     self._options.timeout, self._check_deadline
                 )
             self._transport.write(data)
@@ -349,7 +301,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
                 return
             # The loop may have been blocked while the replies arrived. Let it read them first.
             self._in_grace, delay = True, min(_GRACE, self._options.timeout / 2)
-        self._deadline_timer = self._loop.call_later(delay, self._check_deadline)
+        self._deadline_timer = self.loop.call_later(delay, self._check_deadline)
 
     def written(self) -> int:
         """Write the queued requests, and return the position in the stream at which they end."""
@@ -398,7 +350,7 @@ class AsyncConnection(asyncio.BufferedProtocol):
             self._health_timer.cancel()
         if not self.lost:
             interval = self.info.check_interval(self._options.health)
-            self._health_timer = self._loop.call_later(interval, self._check_health)
+            self._health_timer = self.loop.call_later(interval, self._check_health)
 
     def _check_health(self) -> None:
         # This also runs on a busy connection, because reads alone never reveal a demotion.
@@ -490,13 +442,13 @@ class AsyncConnection(asyncio.BufferedProtocol):
         """Abort the connection from another thread."""
         self._last_read = 0.0  # Makes alive() fail, in case a call runs before the callback.
         with contextlib.suppress(RuntimeError):  # The loop is closed.
-            self._loop.call_soon_threadsafe(self.abort, reason)
+            self.loop.call_soon_threadsafe(self.abort, reason)
 
     async def wait_closed(self) -> None:
         """Wait until the socket of an aborted connection is closed."""
         if self._transport is not None:
             if self._closed is None:
-                self._closed = self._loop.create_future()
+                self._closed = self.loop.create_future()
             await asyncio.shield(self._closed)
 
     def forget(self) -> None:
