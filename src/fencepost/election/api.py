@@ -8,7 +8,6 @@ import math
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing
-from types import TracebackType
 from typing import Any
 
 from fencepost._core import validate
@@ -79,12 +78,7 @@ class AsyncLead(_Lead[AsyncTerm]):
         return term
 
     @tracked_exit
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._guard.close()
         await self._election._release(self._term)
         self._guard.settle(error)
@@ -100,12 +94,7 @@ class Lead(_Lead[Term]):
         return run_sync(self._campaign(candidate, SyncWaiter))
 
     @tracked_exit
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         run_sync(self._election._release(self._term))
         self._term._raise_if_lost(error)
 

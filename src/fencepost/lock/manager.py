@@ -20,7 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass
-from types import FrameType, TracebackType
+from types import FrameType
 from typing import Any, Final
 
 from fencepost._core.port import finish
@@ -164,10 +164,7 @@ class AsyncManager[A: AsyncBlock](Manager[A]):
 
     @tracked_exit
     def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: object, error: BaseException | None, trace: object
     ) -> Coroutine[Any, Any, None]:
         task = asyncio.current_task()
         lease = self._blocks.leave(task and weakref.ref(task), calling_frame(), self.name)
@@ -194,12 +191,7 @@ class SyncManager[S: SyncBlock](Manager[S]):
         return lease
 
     @tracked_exit
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         lease = self._blocks.leave(threading.get_ident(), calling_frame(), self.name)
         if not (self._reentrant and self._blocks.holds(lease)):
             lease._exit(error)

@@ -16,7 +16,6 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from datetime import timedelta
-from types import TracebackType
 from typing import Any, Final, Self
 
 from fencepost._core.aio import clock
@@ -304,12 +303,7 @@ class AsyncBlock(Releasable):
         return self
 
     @tracked_exit
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await self._exit(error)
 
 
@@ -338,10 +332,5 @@ class SyncBlock(Releasable):
         return self
 
     @tracked_exit
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._exit(error)
