@@ -37,11 +37,6 @@ _ROWS = sa.select(
 ).order_by(outbox.c.number)
 
 
-def delete_unlocked(connection: sa.Connection, rows: Sequence[Row]) -> set[int]:
-    """Delete the rows that no other transaction has locked, and return their numbers."""
-    return _change_unlocked(connection, rows, sa.delete(outbox))
-
-
 def take(connection: sa.Connection, namespace: str, queue: str) -> list[Row]:
     """Delete and return a queue's undelivered rows. Only a test may do so, since no relay runs."""
     matches = sa.and_(outbox.c.namespace == namespace, outbox.c.queue == queue, ~IS_DELIVERED)
@@ -54,6 +49,7 @@ def take(connection: sa.Connection, namespace: str, queue: str) -> list[Row]:
 def _change_unlocked(
     connection: sa.Connection, rows: Sequence[Row], change: sa.Delete | sa.Update
 ) -> set[int]:
+    """Mark or delete the rows that no other transaction has locked, and return their numbers."""
     numbers = [row.number for row in rows]
     # The row number alone is not enough, because a table may reuse numbers after a restore.
     identity = sa.tuple_(outbox.c.number, outbox.c.at_ms, outbox.c.id)
@@ -153,7 +149,7 @@ def _find(connection: sa.Connection, queue: str, id: str) -> list[Row]:
 
 
 def _delete(connection: sa.Connection, rows: Sequence[Row]) -> list[Row]:
-    deleted = delete_unlocked(connection, rows)
+    deleted = _change_unlocked(connection, rows, sa.delete(outbox))
     return [row for row in rows if row.number not in deleted]
 
 
