@@ -20,6 +20,11 @@ MAX_PER_CALL: Final = 1_000_000
 MAX_NAME_CHARS: Final = 10_000
 
 
+def total_seconds(duration: Duration) -> float:
+    """Return a duration in seconds, without validating it."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
 def seconds(name: str, value: object, minimum: float = 0, maximum: float = math.inf) -> float:
     """Return a duration in seconds, after checking that it is within inclusive bounds."""
     if isinstance(value, timedelta):

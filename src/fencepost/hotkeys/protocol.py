@@ -14,6 +14,7 @@ The totals are not a snapshot, because each process's interval starts at a diffe
 """
 
 from dataclasses import dataclass
+from itertools import batched
 from typing import Any, Final
 
 from fencepost._core.keys import escape
@@ -71,7 +72,7 @@ def _parse(reply: Any) -> Merged:
             min(max(writes, 0), calls),
             since / 1000 if since else None,
         )
-        for name, calls, writes, since in zip(*[iter(rows)] * 4, strict=True)
+        for name, calls, writes, since in batched(rows, 4, strict=True)
     ]
     return Merged(now_ms / 1000, processes, tuple(keys))
 

@@ -9,7 +9,6 @@ therefore grows with the burst, and it reads with plain commands, which cost far
 """
 
 import asyncio
-import hashlib
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
@@ -18,7 +17,7 @@ from fencepost._core import commands
 from fencepost._core.aio import clock
 from fencepost._core.iterables import batches
 from fencepost._core.port import Port
-from fencepost.jobs.encoding.record import unpack_for_display
+from fencepost.jobs.encoding.record import record_digest, unpack_for_display
 from fencepost.jobs.limits import ordering_key
 from fencepost.jobs.protocol import MAX_BATCH, QueueContext, ms
 from fencepost.jobs.task import Tasks
@@ -85,7 +84,7 @@ class Sorter:
             )
             self._started_us = int(started_us)
             overruled.update(name.decode() for name in tasks)
-        self._overruled, self._version = overruled, _digest(repr(rows).encode())
+        self._overruled, self._version = overruled, record_digest(repr(rows).encode())
         has_limits = any(stamp != "-" for _, stamp, _ in rows)
         self._unlimited = [] if has_limits or overruled else [name for name, _, _ in rows]
         self._declared_at = clock()
@@ -180,7 +179,7 @@ class Sorter:
                 if key and count > SCOUT_JOBS:
                     continue
             new = task._with_limits(record, task._current_limits(record, body)) if task else b""
-            yield from (entry, _digest(record), new)
+            yield from (entry, record_digest(record), new)
 
     async def _write(self, args: list[Any]) -> int:
         count = 0
@@ -188,7 +187,3 @@ class Sorter:
             count += await self._port.run(self._scripts.sort(self._keys.all, batch))
         self._changed |= count > 0
         return count
-
-
-def _digest(data: bytes) -> str:
-    return hashlib.sha1(data, usedforsecurity=False).hexdigest()

@@ -15,12 +15,11 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any, Final, Self
 
 from fencepost._core.aio import clock
 from fencepost._core.port import finish
-from fencepost._core.validate import Duration
+from fencepost._core.validate import Duration, total_seconds
 from fencepost.errors import FencepostError, LeaseLost, Refused
 from fencepost.lock.lease.scope import Scope, statement_scope, tracked_exit
 
@@ -29,11 +28,6 @@ from fencepost.lock.lease.scope import Scope, statement_scope, tracked_exit
 TIMER_MARGIN: Final = 0.0005
 """Seconds added to a timer, so that it fires after the deadline rather than just before it."""
 _MAX_SLEEP: Final = 3600.0
-
-
-def total_seconds(duration: Duration) -> float:
-    """Convert a duration without checking its range. Computed timeouts can be negative."""
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 class Expiring(ABC):
