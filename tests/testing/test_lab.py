@@ -12,8 +12,10 @@ from click.testing import CliRunner
 from fencepost import Client
 from fencepost.cli import main
 from fencepost.testing import PlayError, ScratchServer
-from fencepost.testing.lab import STORIES, Column, Performed, Stage, Story, peers, run
+from fencepost.testing.lab import peers, run
 from fencepost.testing.lab.page import as_data, render
+from fencepost.testing.lab.stories import STORIES
+from fencepost.testing.lab.story import Column, Performed, Stage, Story
 from support.browser import open_browser
 from support.require import require
 from support.servers.valkey import find_binary

@@ -24,8 +24,6 @@ from fencepost._core.aio import clock
 from fencepost.cache.options import NearOptions
 from fencepost.local import LocalCache
 
-__all__ = ["NearCache", "NearOptions"]
-
 _MAX_RESERVATIONS: Final = 65_536
 FORK_CHECK_INTERVAL: Final = 0.001
 

@@ -8,7 +8,7 @@ import click
 from fencepost.cli.output import echo
 from fencepost.cli.params import LocalPath
 from fencepost.errors import FencepostError
-lazy from fencepost.testing.lab import Column, Performed, Story
+lazy from fencepost.testing.lab.story import Column, Performed, Story
 
 _LIBRARY_ALIASES = {"dogpile": "dogpile.cache"}
 
@@ -67,7 +67,7 @@ def lab(
 
 def _choose(names: tuple[str, ...], library: str | None) -> dict[str, Story]:
     try:
-        from fencepost.testing.lab import STORIES
+        from fencepost.testing.lab.stories import STORIES
     except ImportError as error:
         raise click.ClickException(
             f"{error}; the lab needs the 'embedded' and 'sql' extras"

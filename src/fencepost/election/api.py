@@ -32,8 +32,6 @@ from fencepost.lock.lease.block import CancelOnLoss
 from fencepost.lock.lease.scope import statement_scope, tracked_exit
 from fencepost.wire.push.waiter import AsyncWaiter, SyncWaiter
 
-__all__ = ["AsyncElection", "AsyncLead", "Election", "Lead"]
-
 
 class _Lead[TermT: TermBase[Any]]:
     _term: TermT

@@ -10,8 +10,9 @@ function runs under the lock. ``transactions`` keeps a lock until its holder's w
 
 from fencepost._core.fenced import Fenced
 from fencepost.lock.fenced import AsyncFencedScript, FencedScript
+from fencepost.lock.lease.state import AsyncLease, Lease
 from fencepost.lock.multi import AsyncLeases, AsyncLocks, Leases, Locks
-from fencepost.lock.mutex import AsyncLease, AsyncLock, Lease, Lock
+from fencepost.lock.mutex import AsyncLock, Lock
 from fencepost.lock.options import LeaseOptions, LockOptions, SemaphoreOptions
 from fencepost.lock.scripts import Holder
 from fencepost.lock.shared import (

@@ -18,8 +18,6 @@ from fencepost.lock.options import MAX_TTL, MIN_TTL, LockOptions, check_within_m
 from fencepost.lock.protocol import OVERTAKES, AcquireCleanup, AcquireRequest, LockTarget
 from fencepost.lock.scripts import Holder
 
-__all__ = ["AsyncLease", "AsyncLock", "Lease", "Lock"]
-
 
 class _Lock[L: Releasable](LockBase[L]):
     options: LockOptions

@@ -16,7 +16,8 @@ import pytest
 from hiredis import pack_command
 
 from fencepost import Client
-from fencepost.cache.near import NearCache, NearOptions
+from fencepost.cache.near import NearCache
+from fencepost.cache.options import NearOptions
 from fencepost.wire.address import parse_url
 from fencepost.wire.sync.connection import Connection, open_connection
 

@@ -14,30 +14,7 @@ Each ``Story`` runs one race against a common design, a common fix and fencepost
 
 from collections.abc import Callable
 
-from fencepost.testing.lab.stories import STORIES
-from fencepost.testing.lab.story import (
-    Beat,
-    Column,
-    Performed,
-    Scene,
-    Stage,
-    Story,
-    Verdict,
-    perform,
-)
-
-__all__ = [
-    "STORIES",
-    "Beat",
-    "Column",
-    "Performed",
-    "Scene",
-    "Stage",
-    "Story",
-    "Verdict",
-    "perform",
-    "run",
-]
+from fencepost.testing.lab.story import Column, Performed, Stage, Story, perform
 
 
 def run(
