@@ -96,6 +96,16 @@ def deploy_without_ddl(run):
 
 
 @scenario()
+def redis_with_stock_settings(run):
+    """Redis has no append-only file, and nobody reads a warning or sets an option for that."""
+    run.servers.stop_append_only_file()
+    run.start()
+    like_and_read(run, user=1)
+    run.servers.empty_redis()
+    run.call("page", [run.post], 1, expect=[[1, True]])
+
+
+@scenario()
 def deploy_with_votes(run):
     """Both releases take votes, and each switches the votes that the other has taken."""
     deployment = run.deployment

@@ -560,3 +560,162 @@ def mass_invalidation(run):
 def stamp_in_each_request(run):
     for commits_first in (False, True, True, False):
         run.call("visit", run.post, commits_first, expect=[f"Post {run.post}"])
+
+
+@scenario()
+def commit_after_the_view(run):
+    """A view locks, writes, invalidates and enqueues, and its framework commits 2 s later."""
+    run.call("title", run.post, expect=f"Post {run.post}")
+    concurrently(lambda _: run.call("pay", run.post, expect=None), range(2))
+    run.wait_for_effect("index", run.post)
+    run.until("the post is paid", lambda: run.request("title", run.post).get("value") == "Paid")
+    time.sleep(3)  # FastAPI commits the second request after its response.
+
+
+@scenario("fastapi")
+def background_task_takes_the_routes_lock(run):
+    """A dependency commits after the route and its background task, which uses no SQL."""
+    run.call("pay_with_receipt", run.post, expect=None)
+    run.wait_for_effect("receipt", run.post, timeout=15)
+    run.until("the payment is saved", lambda: run.rows("credits"))
+
+
+@scenario("flask")
+def helper_with_its_own_session(run):
+    """A helper takes the view's lock before the commit, and would not see the view's payment."""
+    run.attempt("pay_with_helper", run.post)
+
+
+@scenario("flask")
+def job_from_an_except_block(run):
+    with run.service("bank", "down"):
+        run.call("report_failed_payment", run.post, expect=None)
+    run.wait_for_effect("mail", run.post)
+
+
+@scenario("flask", "fastapi")
+def login_after_a_password_change(run):
+    """A request invalidates a tag, sets a value with that tag, and commits."""
+    run.call("change_password", run.post, expect=None)
+    time.sleep(1)  # An async client repeats the invalidation in the background.
+    run.call("logins", run.post, expect=["new"])
+
+
+@scenario("flask")
+def repository_with_a_session(run):
+    """Each request creates the object of a cached method, which holds only its session."""
+    for _ in range(2):
+        run.call("repository_title", run.post, expect=f"Post {run.post}")
+    run.call("rename_in_repository", run.post, "Saved", expect=None)
+    run.call("repository_title", run.post, expect="Saved")
+
+
+@scenario("flask")
+def service_with_a_logger_and_a_lazy_client(run):
+    run.call("rate_twice", run.post, expect=[2, 2])
+
+
+@scenario("flask")
+def app_factory(run):
+    """Each process decorates its own closure, and all of them share one result."""
+    run.call("home", run.post, expect="Lamps: 0")
+    with run.deployment.console() as other:
+        run.call("home", run.post, expect="Lamps: 0", to=other)
+
+
+@scenario("django")
+def form_saves_a_whole_post(run):
+    """A like is saved after the form's view has read the post."""
+    with run.during("submit_form", run.post, expect=None):
+        run.call("like", run.post, 1, expect=True)
+        run.settle()
+    run.call("reload_likes", run.post)
+    run.call("page", [run.post], 1, expect=[[1, True]])
+
+
+@scenario("django")
+def hidden_post_is_restored(run):
+    """The default manager hides a deleted post. Its restored version is older than its likes."""
+    run.restart(soft_deletion=True)
+    run.call("save_version", run.post, expect=None)
+    run.call("like", run.post, 1, expect=True)
+    run.call("rename", run.post, "Deleted", expect=None)
+    run.settle()
+    run.call("restore_version", run.post, expect=None)
+    run.call("like", run.post, 2, expect=True)
+    run.settle()
+    run.call("reload_likes", run.post)
+    run.call("page", [run.post], 1, expect=[[2, True]])
+
+
+@scenario("django", "flask")
+def seed_script(run):
+    """A script inserts posts with their counts, and then their like rows in batches."""
+    posts = [post + len(run.posts) for post in run.posts[:4]]
+    with run.deployment.console() as script:
+        run.call("seed", posts, 3, expect=None, to=script)
+    run.call("page", posts, 1, expect=[[3, True]] * 4)
+
+
+@scenario("flask")
+def two_users_like_the_same_two_posts(run):
+    """Their transactions insert the rows in opposite orders."""
+    posts = run.posts[:2]
+    run.ignore_effects("favourite")
+    with ThreadPoolExecutor(2) as pool, run.service("favourite", "hanging"):
+        for user, order in ((1, posts), (2, posts[::-1])):
+            pool.submit(run.call, "import_favourites", order, user, expect=None)
+            run.wait_for_effect("favourite", order[0])
+    run.call("page", posts, 1, expect=[[2, True]] * 2)
+
+
+@scenario("flask")
+def result_with_a_parsed_time(run):
+    for _ in range(2):
+        run.call("deadline", run.post, expect="2030-01-01T12:00:00+02:00")
+
+
+@scenario("django")
+def result_of_a_serializer(run):
+    for _ in range(2):
+        run.call("serialized_post", run.post, expect={"title": f"Post {run.post}"})
+
+
+@scenario("fastapi")
+def cached_route_sets_its_status(run):
+    for _ in range(2):
+        if run.request("product", run.post) != {"error": "404"}:
+            run.fail("product loses its status")
+
+
+@scenario("django")
+def command_warms_several_languages(run):
+    weekdays = {"de": "Montag", "fr": "lundi"}
+    with run.deployment.console() as command:
+        for language, weekday in weekdays.items():
+            run.call("weekday", run.post, language, expect=weekday, to=command)
+    for language, weekday in weekdays.items():
+        run.call("weekday", run.post, language, expect=weekday)
+
+
+@scenario("flask", "fastapi")
+def keyed_job_sends_its_next_page(run):
+    run.call("send", "import_pages", run.post, expect=None)
+    run.wait_for_effect("page", run.post, times=3, timeout=15)
+
+
+@scenario("flask", "fastapi")
+def job_fails_before_its_release(run):
+    """The job has called ``try_acquire()``. Later runs skip their work until its lease expires."""
+    with run.service("feed", "down"):
+        run.call("send", "import_feed", run.post, expect=None)
+        run.wait_for_effect("feed refused", run.post)
+    time.sleep(10)
+    run.call("send", "import_feed", run.post, expect=None)
+    run.wait_for_effect("feed", run.post, timeout=15)
+
+
+@scenario("flask")
+def import_under_type_checking(run):
+    run.call("send_invitations", run.post, expect=None)
+    run.wait_for_effect("invitation for a UUID", run.post)

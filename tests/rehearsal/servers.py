@@ -101,7 +101,8 @@ class Servers:
 
     def __init__(self, postgres, stack):
         options = ("--maxmemory", MEMORY, "--rename-command", "CONFIG", "OWNER-CONFIG")
-        self.redis = stack.enter_context(ServerProcess("valkey", *options, port=0, aof="no"))
+        server = ServerProcess("valkey", *options, port=0, aof="no", exempt=False)
+        self.redis = stack.enter_context(server)
         self.redis_proxy = stack.enter_context(RedisProxy(self.redis))
         self.database_url = postgres.create_database()
         stack.callback(postgres.drop_database, self.database_url)
@@ -182,6 +183,10 @@ class Servers:
                 yield
             finally:
                 connection.delete(*keys)
+
+    def stop_append_only_file(self):
+        with redis.Redis.from_url(self.redis.url) as connection:
+            connection.execute_command("OWNER-CONFIG", "SET", "appendonly", "no")
 
     def set_memory(self, size):
         with redis.Redis.from_url(self.redis.url) as connection:

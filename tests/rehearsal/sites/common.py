@@ -98,6 +98,11 @@ def call_service(service, post):
         time.sleep(0.1)
 
 
+def index_title(post, title):
+    call_service("index of a paid post" if title == "Paid" else "index of an unpaid post", post)
+    call_service("index", post)
+
+
 def update_search_index(post):
     """Call a service from a flush. Flushes may repeat, so only calls in a bad state are counted."""
     if service_state("search"):

@@ -3,9 +3,10 @@
 import asyncio
 import functools
 import time
+from typing import Annotated
 
 import sqlalchemy as sa
-from fastapi import FastAPI, Request
+from fastapi import BackgroundTasks, Body, Depends, FastAPI, Request, Response
 from sentry_sdk.integrations.asyncpg import AsyncPGIntegration
 from sentry_sdk.integrations.fastapi import FastApiIntegration
 from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
@@ -28,6 +29,7 @@ from rehearsal.sites.common import (
     async_answer,
     async_console,
     call_service,
+    index_title,
     vote_answer,
 )
 from rehearsal.sites.headlines import Headlines, pause_load, post_of
@@ -69,6 +71,49 @@ if CONFIG.get("votes"):
     services.append(votes)
 
 app = FastAPI(lifespan=lifespan(*services))
+
+
+async def committing_session():
+    async with AsyncSession(engine) as session, session.begin():
+        yield session
+
+
+Database = Annotated[AsyncSession, Depends(committing_session)]
+Arguments = Annotated[list[int], Body()]
+
+
+@app.post("/pay")
+async def pay(arguments: Arguments, session: Database, tasks: BackgroundTasks):
+    [post] = arguments
+    async with client.lock(f"invoice:{post}", wait=30):
+        if await session.run_sync(tables.pay, post):
+            row = await session.get_one(Post, post)
+            row.title = "Paid"
+            await cached_title.invalidate(post=post)
+            await index.send(post)
+    tasks.add_task(asyncio.sleep, 2)
+    return {"value": None}
+
+
+@app.post("/pay_with_receipt")
+async def pay_with_receipt(arguments: Arguments, session: Database, tasks: BackgroundTasks):
+    [post] = arguments
+    async with client.lock(f"invoice:{post}"):
+        await session.run_sync(tables.pay, post)
+    tasks.add_task(send_receipt, post)
+    return {"value": None}
+
+
+async def send_receipt(post):
+    async with client.lock(f"invoice:{post}", wait=3):
+        call_service("receipt", post)
+
+
+@app.post("/product")
+@cache.cached(lambda arguments, response: f"product:{arguments[0]}")
+async def product(arguments: Arguments, response: Response) -> dict[str, str]:
+    response.status_code = 404
+    return {"value": "There is no such product."}
 
 
 @app.post("/{name}")
@@ -388,13 +433,49 @@ async def edit_headline(post, text, call):
 
 @action
 async def clear_functions():
-    for function in [*headlines.functions, feed, cached_title, cached_price, cached_offer]:
+    for function in [*headlines.functions, feed, cached_title, cached_price, cached_offer, product]:
         await function.clear()
 
 
 @action
 async def draft(post, body):
     await drafts.set(post, body)
+
+
+@queue.job()
+async def index(post: int) -> None:
+    async with AsyncSession(engine) as session:
+        index_title(post, (await session.get_one(Post, post)).title)
+
+
+@action
+async def change_password(post):
+    """The user's other logins end, and this browser gets a new one."""
+    tags = [f"user:{post}"]
+    await cache.set(f"login:{post}:old", True, tags=tags)
+    async with AsyncSession(engine) as session, session.begin():
+        await session.execute(sa.text("UPDATE users SET id = id WHERE id = 1"))
+        await cache.invalidate_tags(*tags)
+        await cache.set(f"login:{post}:new", True, tags=tags)
+
+
+@action
+async def logins(post):
+    return [name for name in ("old", "new") if await cache.peek(f"login:{post}:{name}")]
+
+
+@queue.job(key=lambda post, page=1: post)
+async def import_pages(post: int, page: int = 1) -> None:
+    call_service("page", post)
+    if page < 3:
+        await import_pages.send(post, page + 1)
+
+
+@queue.job(retries=0)
+async def import_feed(post: int) -> None:
+    if lease := await client.lock(f"feed:{post}", ttl=3).try_acquire():
+        call_service("feed", post)
+        await lease.release()
 
 
 if __name__ == "__main__":

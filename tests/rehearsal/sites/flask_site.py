@@ -2,15 +2,22 @@
 
 import contextlib
 import gc
+import logging
 import multiprocessing
 import time
 from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
+from typing import TYPE_CHECKING
+from uuid import UUID
 
 import sqlalchemy as sa
 from flask import Flask, request
 from sentry_sdk.integrations.flask import FlaskIntegration
 from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
+lazy import dateutil.parser
+lazy import httpx
 
 from fencepost import Client
 from fencepost.integrations.alembic import create_tables
@@ -28,11 +35,15 @@ from rehearsal.sites.common import (
     answer,
     call_service,
     console,
+    index_title,
     vote_answer,
 )
 from rehearsal.sites.headlines import Headlines, pause_load, post_of
 from rehearsal.sites.monitoring import start_sentry
-from rehearsal.sites.tables import Post
+from rehearsal.sites.tables import Like, Post
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 start_sentry(FlaskIntegration(), SqlalchemyIntegration())
 
@@ -442,6 +453,7 @@ def edit_headline(post, text, call):
 @action
 def clear_functions():
     others = [feed, cached_title, cached_excerpt, cached_price, cached_offer, cached_public_post]
+    others += [Repository.title, Rates.rate, home, cached_deadline]
     for function in headlines.functions + others:
         function.clear()
 
@@ -454,6 +466,167 @@ def draft(post, body):
 @action
 def save_drafts():
     drafts.drain()
+
+
+@queue.job()
+def index(post: int) -> None:
+    with Session(engine) as own:
+        index_title(post, own.get_one(Post, post).title)
+
+
+@action
+def pay(post):
+    with client.lock(f"invoice:{post}", wait=30):
+        if tables.pay(session, post):
+            session.get_one(Post, post).title = "Paid"
+            cached_title.invalidate(post)
+            index.send(post)
+    time.sleep(2)  # The page is rendered, and then the framework commits.
+    session.commit()
+
+
+@action
+def pay_with_helper(post):
+    with client.lock(f"invoice:{post}"):
+        tables.pay(session, post)
+    with client.lock(f"invoice:{post}", wait=1), Session(engine) as own, own.begin():
+        tables.pay(own, post)
+    session.commit()
+
+
+@action
+def report_failed_payment(post):
+    try:
+        tables.pay(session, post)
+        call_service("bank", post)
+    except RuntimeError:
+        mail.send(post)
+        session.rollback()
+
+
+@action
+def change_password(post):
+    """The user's other logins end, and this browser gets a new one."""
+    tags = [f"user:{post}"]
+    cache.set(f"login:{post}:old", True, tags=tags)
+    session.execute(sa.text("UPDATE users SET id = id WHERE id = 1"))
+    cache.invalidate_tags(*tags)
+    cache.set(f"login:{post}:new", True, tags=tags)
+    session.commit()
+
+
+@action
+def logins(post):
+    return [name for name in ("old", "new") if cache.peek(f"login:{post}:{name}")]
+
+
+class Repository:
+    def __init__(self, session):
+        self.session = session
+
+    @cache.cached("repository:{post}")
+    def title(self, post: int) -> str:
+        call_service("repository", post)
+        return self.session.get_one(Post, post).title
+
+
+@action
+def repository_title(post):
+    return Repository(session()).title(post)
+
+
+@action
+def rename_in_repository(post, text):
+    session.get_one(Post, post).title = text
+    Repository.title.invalidate(post=post)
+    session.commit()
+
+
+class Rates:
+    def __init__(self):
+        self.log = logging.getLogger("site")
+
+    @cached_property
+    def http(self):
+        return httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200, json=2)))
+
+    @cache.cached("rate:{post}")
+    def rate(self, post: int) -> int:
+        call_service("rate", post)
+        return self.http.get("http://rates.invalid/").json()
+
+
+@action
+def rate_twice(post):
+    rates = Rates()
+    return [rates.rate(post), rates.rate(post)]
+
+
+def create_pages(site_name):
+    """Decorate a function as an app factory does, once in each process."""
+
+    @cache.cached("home:{post}")
+    def home(post: int) -> str:
+        call_service("home", post)
+        with engine.connect() as connection:
+            return f"{site_name}: {connection.scalar(tables.PRICE, {'post': post})}"
+
+    return home
+
+
+home = action(create_pages("Lamps"))
+
+
+@cache.cached()
+def cached_deadline(post: int) -> datetime:
+    call_service("deadline", post)
+    return dateutil.parser.parse("2030-01-01T12:00:00+02:00")
+
+
+@action
+def deadline(post):
+    return cached_deadline(post).isoformat()
+
+
+@action
+def seed(posts, users):
+    session.execute(sa.insert(Post), [{"id": n, "title": "", "like_count": users} for n in posts])
+    for user in range(1, users + 1):
+        session.execute(sa.insert(Like), [{"post_id": post, "user_id": user} for post in posts])
+    session.commit()
+
+
+@action
+def import_favourites(posts, user):
+    for post in posts:
+        session.add(Like(post_id=post, user_id=user))
+        session.flush()
+        call_service("favourite", post)
+    session.commit()
+
+
+@queue.job(key=lambda post, page=1: post)
+def import_pages(post: int, page: int = 1) -> None:
+    call_service("page", post)
+    if page < 3:
+        import_pages.send(post, page + 1)
+
+
+@queue.job(retries=0)
+def import_feed(post: int) -> None:
+    if lease := client.lock(f"feed:{post}", ttl=3).try_acquire():
+        call_service("feed", post)
+        lease.release()
+
+
+@queue.job()
+def invite(post: int, guests: Sequence[UUID]) -> None:
+    call_service(f"invitation for a {type(guests[0]).__name__}", post)
+
+
+@action
+def send_invitations(post):
+    invite.send(post, [UUID(int=7)])
 
 
 if CONFIG.get("call_at_import"):

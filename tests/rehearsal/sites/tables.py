@@ -105,6 +105,16 @@ def save_drafts(connection, entries):
         connection.execute(SAVE_DRAFT, {"post": int(entry.key), "body": entry.value})
 
 
+def pay(session, post):
+    """Pay for a post unless it is paid, and return whether that has happened now."""
+    if session.scalar(
+        sa.text("SELECT count(*) FROM credits WHERE post_id = :post"), {"post": post}
+    ):
+        return False
+    session.execute(sa.text("INSERT INTO credits VALUES (:post)"), {"post": post})
+    return True
+
+
 def credit_once(connection, post):
     if outbox.once(this_job(), connection):
         connection.execute(sa.text("INSERT INTO credits VALUES (:post)"), {"post": post})

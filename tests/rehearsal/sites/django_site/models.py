@@ -16,9 +16,15 @@ class User(models.Model):
         db_table = "users"
 
 
+class VisiblePosts(models.Manager):
+    def get_queryset(self):
+        return super().get_queryset().exclude(title="Deleted")
+
+
 class Post(models.Model):
     title = models.TextField()
     like_count = LikeCountField()
+    objects = VisiblePosts() if CONFIG.get("soft_deletion") else models.Manager()
 
     class Meta:
         db_table = "posts"
@@ -39,6 +45,13 @@ class Score(models.Model):
 
     class Meta:
         db_table = "scores"
+
+
+class Credit(models.Model):
+    post_id = models.IntegerField(primary_key=True)
+
+    class Meta:
+        db_table = "credits"
 
 
 class Order(models.Model):

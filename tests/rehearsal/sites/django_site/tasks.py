@@ -2,12 +2,18 @@
 
 from django_tasks import task
 
-from rehearsal.sites.common import call_service
+from rehearsal.sites.common import call_service, index_title
+from rehearsal.sites.django_site.models import Post
 
 
 @task()
 def mail(post):
     call_service("mail", post)
+
+
+@task()
+def index(post):
+    index_title(post, Post.objects.get(pk=post).title)
 
 
 @task()

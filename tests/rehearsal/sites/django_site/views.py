@@ -9,19 +9,22 @@ from datetime import UTC, datetime, timedelta
 
 from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.cache import SessionStore
+from django.core import serializers
 from django.core.cache import cache
 from django.core.management import call_command
 from django.db import IntegrityError, connection, connections, transaction
+from django.forms import modelform_factory
 from django.http import JsonResponse
 from django.urls import path
 from django.utils import dateformat, timezone, translation
 from django_tasks import default_task_backend
+from rest_framework.serializers import ModelSerializer
 
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.integrations.django.likes import get_likes
 from rehearsal.sites.common import ACTIONS, CONFIG, action, answer, async_answer, call_service
 from rehearsal.sites.django_site import tasks, tenants
-from rehearsal.sites.django_site.models import Like, Order, Post, User
+from rehearsal.sites.django_site.models import Credit, Like, Order, Post, User
 from rehearsal.sites.headlines import Headlines, pause_load, post_of
 
 if CONFIG.get("votes"):
@@ -363,8 +366,72 @@ def edit_headline(post, text, call):
 
 @action
 def clear_functions():
-    for function in headlines.functions:
+    for function in [*headlines.functions, serialized_post, cached_weekday]:
         function.clear()
+
+
+@action
+@transaction.atomic  # ATOMIC_REQUESTS does the same.
+def pay(post):
+    with get_client().lock(f"invoice:{post}", wait=30):
+        if not Credit.objects.filter(pk=post).exists():
+            Credit.objects.create(pk=post)
+            Post.objects.filter(pk=post).update(title="Paid")
+            cache.delete(f"title:{post}")
+            tasks.index.enqueue(post)
+    time.sleep(2)  # The page is rendered.
+
+
+@action
+def submit_form(post):
+    form = modelform_factory(Post, fields=["title"])
+    row = Post.objects.get(pk=post)
+    call_service("submit_form", post)
+    form({"title": "Edited"}, instance=row).save()
+
+
+@action
+def save_version(post):
+    cache.set(f"version:{post}", serializers.serialize("json", [Post.objects.get(pk=post)]))
+
+
+@action
+def restore_version(post):
+    """django-reversion restores a row in this way."""
+    for version in serializers.deserialize("json", cache.get(f"version:{post}")):
+        version.save()
+
+
+@action
+def seed(posts, users):
+    Post.objects.bulk_create(Post(pk=post, like_count=users) for post in posts)
+    rows = [Like(post_id=post, user_id=user) for user in range(1, users + 1) for post in posts]
+    Like.objects.bulk_create(rows, batch_size=len(posts))
+
+
+class PostSerializer(ModelSerializer):
+    class Meta:
+        model = Post
+        fields = ("title",)
+
+
+@action
+@get_client().cache("pages", ttl=1800).cached()
+def serialized_post(post: int):
+    call_service("serializer", post)
+    return PostSerializer(Post.objects.get(pk=post)).data
+
+
+@get_client().cache("pages", ttl=1800).cached()
+def cached_weekday(post: int) -> str:
+    call_service("weekday", post)
+    return dateformat.format(OPENING, "l")
+
+
+@action
+def weekday(post, language):
+    with translation.override(language):
+        return cached_weekday(post)
 
 
 if CONFIG.get("call_at_import"):
