@@ -26,37 +26,18 @@ from fencepost._core.aio import AsyncPort, clock
 from fencepost._core.background import BackgroundThread
 from fencepost._core.port import Port, run_sync
 from fencepost._core.script import Call
-from fencepost._core.services import Service, Services, Stage
+from fencepost._core.services import Service, Stage
 from fencepost.errors import ClientClosed, Denied, ServerError
 from fencepost.wire.address import Address, Endpoint, one_key_per_primary, settings_of
-from fencepost.wire.health import Health
-from fencepost.wire.options import WireOptions
 from fencepost.wire.push.subscriber import BROADCAST, Subscriber
 from fencepost.wire.sharing import can_wait
+lazy from fencepost._context import ClientContext
 
 LOCAL_HOSTS: Final = ("", "localhost", "127.0.0.1", "::1")
 _RELEASE_TIMEOUT: Final = 2.0
 
 LEASE_TIME: Final = 30.0
 RENEWAL_INTERVAL: Final = LEASE_TIME / 3
-
-
-class JournalClient(Protocol):
-    """The members of a client that a journal uses."""
-
-    _endpoint: Endpoint
-    _wire_options: WireOptions
-    _health: Health
-    _services: Services
-
-    @property
-    def port(self) -> Port: ...
-    @property
-    def closed(self) -> bool: ...
-    @property
-    def location(self) -> str: ...
-    @property
-    def _subscriber(self) -> Subscriber: ...
 
 
 class _Owner(Protocol):
@@ -141,7 +122,7 @@ def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, None]) ->
 class Presence:
     """The subscription and the renewals of one journal object. They end with it or its client."""
 
-    def __init__(self, client: JournalClient, leases: Leases | None) -> None:
+    def __init__(self, client: ClientContext, leases: Leases | None) -> None:
         self._client, self._leases = client, leases
         self._subscriber: Subscriber | None = None
         self._unsubscribe: weakref.finalize[..., Presence] | None = None
