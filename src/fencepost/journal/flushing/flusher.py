@@ -290,11 +290,8 @@ class Flusher:
         await self._run_timers()
         failures = self._log.failures
         totals = plan.stats.done
-        together = None if self._failed_passes else plan.together
         with plan.handover.flusher_pass(stopped) as must_end:
-            wait, source_failed = await _flush_pass(
-                io, plan.shards, plan.flush, plan.pressure, must_end, self._on_error, together
-            )
+            wait, source_failed = await self._flush_pass(must_end)
         plan.stats.passes += 1
         self._worked_at = io.now()
         if self._log.failures > failures:
@@ -310,6 +307,78 @@ class Flusher:
                 self._log.succeeded()
                 self._log_progress()
         await self.wakeups.sleep(max(wait, 0.002))
+
+    async def _flush_pass(self, stopped: Callable[[], bool]) -> tuple[float, bool]:
+        """Flush at most one batch per shard.
+
+        Returns:
+            The seconds until the next pass, and whether the flush of a listed shard has failed.
+        """
+        io = self._io
+        shards = self._plan.shards
+        pressure = self._plan.pressure
+        calls = [protocol.read_due(shard) for shard in shards]
+        for call in calls:
+            call.fallback = (
+                True  # A cluster node that is known to be down must not delay the others.
+            )
+        due_lists: list[Any] = await io.all(calls, return_exceptions=True)
+        listed_at = io.now()
+        failure = next((due for due in due_lists if isinstance(due, Exception)), None)
+        if failure is None and listed_at >= pressure.next_poll:
+            empty = {number for number, due in enumerate(due_lists) if due.is_empty}
+            try:
+                await read_level(io, shards, pressure, empty)
+            except FencepostError as error:
+                self._on_error(error)
+                return _PASS_INTERVAL, False
+        if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
+            self._on_error(failure)
+        max_items = protocol.max_items(shards[0])
+        next_pass, source_failed, finished = listed_at + _PASS_INTERVAL, False, []
+        failed_claims: dict[int, float] = {}
+        if (together := self._plan.together) and not self._failed_passes and not stopped():
+            lists = {
+                n: due.items for n, due in enumerate(due_lists) if not isinstance(due, Exception)
+            }
+            together = _noting_failures(together, io, failed_claims)
+            finished = await _flush_short_lists(shards, lists, together)
+        for number, shard in enumerate(shards):
+            if stopped():
+                break
+            due, started, saved, more = due_lists[number], io.now(), 0, False
+            if isinstance(due, Exception):
+                continue
+            try:
+                read_at, unfinished = listed_at, number not in finished
+                stale = started - listed_at > max(_DUE_LIST_TTL, due.wait_ms / 1000)
+                # Items that became due during a slow pass need not wait for another one, unless they
+                # can share that one's transaction.
+                if stale and unfinished and (due.items or due.wait_ms >= 0):
+                    due, read_at = await io.run(protocol.read_due(shard)), started
+                if due.wait_ms >= 0:
+                    next_pass = min(next_pass, read_at + due.wait_ms / 1000)
+                items: Sequence[str] = due.items if unfinished else ()
+                if started - failed_claims.get(number, -math.inf) < shard.options.claim_time:
+                    # A failed shared transaction has postponed its items, so a new list lacks them.
+                    items = [*dict.fromkeys([*due_lists[number].items, *items])][:max_items]
+                if not items and pressure.level >= Level.EAGER:
+                    items = await protocol.dirty_items(io, shard, max_items)
+                if items:
+                    report = await self._plan.flush(number, items)
+                    saved = report.entries - report.stuck
+                    more = len(items) == max_items or report.entries >= protocol.max_changes(shard)
+            except Exception as error:  # A failing shard must not stop the others.
+                source_failed = True
+                self._on_error(error)
+                await _share_failure(io, shard, error)
+            if saved and pressure.level is Level.REFUSE:
+                pressure.next_poll = 0.0  # Writers must not be rejected for a backlog that is gone.
+            if more and saved:
+                next_pass = started
+            if pressure.throttle is not None:
+                await pressure.throttle.record_visit(io, number, started, saved, more=more)
+        return next_pass - io.now(), source_failed
 
     async def _work_as_reader(self, leader: Leader | None, stopped: Callable[[], bool]) -> None:
         """Do the work that no writer's flusher does, and sleep until the next look at it."""
@@ -373,83 +442,6 @@ class Flusher:
             )
 
 
-async def _flush_pass(
-    io: Port,
-    shards: Sequence[protocol.Shard],
-    flush: protocol.FlushFunction,
-    pressure: Backpressure,
-    stopped: Callable[[], bool],
-    on_error: Callable[[Exception], None],
-    together: FlushTogether | None = None,
-) -> tuple[float, bool]:
-    """Flush at most one batch per shard.
-
-    Returns:
-        The seconds until the next pass, and whether the flush of a listed shard has failed.
-    """
-    calls = [protocol.read_due(shard) for shard in shards]
-    for call in calls:
-        call.fallback = True  # A cluster node that is known to be down must not delay the others.
-    due_lists: list[Any] = await io.all(calls, return_exceptions=True)
-    listed_at = io.now()
-    failure = next((due for due in due_lists if isinstance(due, Exception)), None)
-    if failure is None and listed_at >= pressure.next_poll:
-        empty = {number for number, due in enumerate(due_lists) if due.is_empty}
-        try:
-            await read_level(io, shards, pressure, empty)
-        except FencepostError as error:
-            on_error(error)
-            return _PASS_INTERVAL, False
-    if failure is not None:  # The shards on the other nodes of a cluster are still flushed.
-        on_error(failure)
-    next_pass, source_failed, finished = listed_at + _PASS_INTERVAL, False, []
-    failed_claims: dict[int, float] = {}
-    if together is not None and not stopped():
-        lists = {n: due.items for n, due in enumerate(due_lists) if not isinstance(due, Exception)}
-        together = _noting_failures(together, io, failed_claims)
-        finished = await _flush_short_lists(shards, lists, together)
-    for number, shard in enumerate(shards):
-        if stopped():
-            break
-        due, started, saved, more = due_lists[number], io.now(), 0, False
-        if isinstance(due, Exception):
-            continue
-        try:
-            read_at, unfinished = listed_at, number not in finished
-            stale = started - listed_at > max(_DUE_LIST_TTL, due.wait_ms / 1000)
-            # Items that became due during a slow pass need not wait for another one, unless they
-            # can share that one's transaction.
-            if stale and unfinished and (due.items or due.wait_ms >= 0):
-                due, read_at = await io.run(protocol.read_due(shard)), started
-            if due.wait_ms >= 0:
-                next_pass = min(next_pass, read_at + due.wait_ms / 1000)
-            items: Sequence[str] = due.items if unfinished else ()
-            if started - failed_claims.get(number, -math.inf) < shard.options.claim_time:
-                # A failed shared transaction has postponed its items, so a new list lacks them.
-                items = [*dict.fromkeys([*due_lists[number].items, *items])][
-                    : protocol.max_items(shard)
-                ]
-            if not items and pressure.level >= Level.EAGER:
-                items = await protocol.dirty_items(io, shard, protocol.max_items(shard))
-            if items:
-                report = await flush(number, items)
-                saved = report.entries - report.stuck
-                more = len(items) == protocol.max_items(
-                    shard
-                ) or report.entries >= protocol.max_changes(shard)
-        except Exception as error:  # A failing shard must not stop the others.
-            source_failed = True
-            on_error(error)
-            await _share_failure(io, shard, error)
-        if saved and pressure.level is Level.REFUSE:
-            pressure.next_poll = 0.0  # Writers must not be rejected for a backlog that is gone.
-        if more and saved:
-            next_pass = started
-        if pressure.throttle is not None:
-            await pressure.throttle.record_visit(io, number, started, saved, more=more)
-    return next_pass - io.now(), source_failed
-
-
 def _noting_failures(together: FlushTogether, io: Port, failed: dict[int, float]) -> FlushTogether:
     """Wrap ``together`` so that ``failed`` shows when it claimed each shard that it did not save."""
 
@@ -510,6 +502,25 @@ async def drain_all[R](
     Each shard gets a share of the time, so a busy shard cannot starve the others. Errors of the
     types in ``retry_on`` are logged and retried. Shards with few items first share a transaction.
     """
+
+    async def drain_shard(shard: protocol.Shard, until: float) -> int:
+        """Flush a shard while that makes progress, at most to ``until``. Return the items left."""
+        while items := await protocol.dirty_items(io, shard, protocol.max_items(shard)):
+            try:
+                if io.now() < until:
+                    deadlines.current().note_progress()
+                    report = await flush(shard.shard_id.shard, items)
+                    if not report.entries or report.stuck < report.entries:
+                        continue
+            except retry_on as error:
+                if _count_failure(stats, error):
+                    _warn(shard, "flush failed and will be retried", error)
+                if not _is_interruption(error):
+                    await _share_failure(io, shard, error)
+            remaining: int = await io.run(commands.read("ZCARD", shard.keys.due))
+            return remaining
+        return 0
+
     deadline = deadlines.Deadline(io, within)
     on_stuck = stuck_reporter(io, shards, partial(_warn, shards[0], "a flush is stuck"))
     # A drain that is already late only counts, which is not worth a wait for a server that is down.
@@ -526,37 +537,11 @@ async def drain_all[R](
             remaining = 0
             for index, shard in enumerate(shards):
                 until = io.now() + deadline.left / (len(shards) - index)
-                remaining += await _drain_shard(io, shard, flush, stats, until, retry_on)
+                remaining += await drain_shard(shard, until)
             if not remaining or deadline.left <= 0:
                 return remaining
             # An immediate retry would fail the same way.
             await io.sleep(0.05 + io.chance() * 0.05)
-
-
-async def _drain_shard[R](
-    io: Port,
-    shard: protocol.Shard,
-    flush: protocol.FlushFunction,
-    stats: FlushStats[R],
-    until: float,
-    retry_on: tuple[type[Exception], ...],
-) -> int:
-    """Flush a shard while that makes progress, at most to ``until``. Return the items left."""
-    while items := await protocol.dirty_items(io, shard, protocol.max_items(shard)):
-        try:
-            if io.now() < until:
-                deadlines.current().note_progress()
-                report = await flush(shard.shard_id.shard, items)
-                if not report.entries or report.stuck < report.entries:
-                    continue
-        except retry_on as error:
-            if _count_failure(stats, error):
-                _warn(shard, "flush failed and will be retried", error)
-            if not _is_interruption(error):
-                await _share_failure(io, shard, error)
-        remaining: int = await io.run(commands.read("ZCARD", shard.keys.due))
-        return remaining
-    return 0
 
 
 def _is_interruption(error: Exception) -> bool:

@@ -154,7 +154,7 @@ async def test_changes_that_become_due_during_a_slow_transaction_share_the_next(
 async def test_shards_flush_alone_after_a_shared_transaction_that_was_slow_to_fail(
     open_likes, engine, monkeypatch, control
 ):
-    flush_pass = flusher._flush_pass
+    flush_pass = flusher.Flusher._flush_pass
     passes = []
 
     async def count_pass(*args, **options):
@@ -165,7 +165,7 @@ async def test_shards_flush_alone_after_a_shared_transaction_that_was_slow_to_fa
         monkeypatch.setattr(likes.api._io, "now", lambda: clock() + 1)
         raise TimeoutError("one row is locked")
 
-    monkeypatch.setattr(flusher, "_flush_pass", count_pass)
+    monkeypatch.setattr(flusher.Flusher, "_flush_pass", count_pass)
     if control:
         monkeypatch.setattr(flusher, "_noting_failures", lambda together, *_: together)
     items = add_items(engine, range(2, 22))
