@@ -13,7 +13,7 @@ from collections.abc import Container, Sequence
 from fencepost._core.iterables import grouped
 from fencepost._core.port import Port
 from fencepost.errors import Refused
-from fencepost.journal.protocol import claim, ensure_open, retries_exhausted
+from fencepost.journal.protocol import claim, claim_call, ensure_open, retries_exhausted
 from fencepost.likes.pending import read_changes
 from fencepost.likes.protocol import marks
 from fencepost.likes.protocol.flush import shard_batches
@@ -96,7 +96,7 @@ async def _replay_batch(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -
     batches = [ItemBatch(item, False, tuple(batch)) for item, batch in changes.items()]
     for _ in range(shard.options.rounds):
         known = await ensure_open(io, shard)
-        claimed = await claim(io, shard, known, shard.scripts.claim, (), (), 0, 0)
+        claimed = await claim(io, claim_call(shard, known, shard.scripts.claim, (), (), 0, 0))
         if claimed is None:
             continue
         done: Committed = await io.call(
