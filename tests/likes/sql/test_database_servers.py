@@ -45,7 +45,7 @@ from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.likes import AsyncSqlLikes, LikeOptions, SqlLikes
 from fencepost.likes.protocol.flush import flush_items
 from fencepost.likes.sql.writing.removals import remove_item
-from fencepost.likes.store import Change, Committed, ItemBatch, ShardId, Snapshot
+from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId, Snapshot
 from fencepost.sql import dialects, transactions
 from fencepost.sql.transactions import transact
 from support.forks import in_child
@@ -344,7 +344,7 @@ def behind_another_flush(engine: Engine, store: SqlLikes) -> Committed:
     with ThreadPoolExecutor(1) as pool:
         with engine.begin() as first:
             changes = [batch(1, ("u", True, 1), ("z", False, 2))]
-            assert store._flush.commit(first, SHARD, 1, 1, changes).changed == 2
+            assert store._flush.commit(first, CommitRequest(SHARD, 1, 1, changes)).changed == 2
             second = [batch(1, ("u", False, 3), ("a", True, 4))]
             running = pool.submit(store.commit, SHARD, 1, 2, second)
             wait_for_lock(engine, running)

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from campus.proxies import pgbouncer
 from fencepost.likes import AsyncSqlLikes, SqlLikes
-from fencepost.likes.store import Change, Committed, ItemBatch, ShardId
+from fencepost.likes.store import Change, CommitRequest, Committed, ItemBatch, ShardId
 from support.servers.databases import wait_for_lock
 from support.servers.postgres import CommitCutter
 
@@ -77,7 +77,8 @@ def run(engine, statement):
 
 
 def claim(seq, liked=True, *, post=1, user=7, fence=1, epoch=1):
-    return SHARD, epoch, fence, [ItemBatch(post, True, (Change(user, liked, (1, seq)),))]
+    batch = ItemBatch(post, True, (Change(user, liked, (1, seq)),))
+    return CommitRequest(SHARD, epoch, fence, [batch])
 
 
 def state(engine, post=1):
@@ -177,7 +178,7 @@ def test_change_that_waited_acts_on_the_latest_row(engine, rival):
     for turn, (theirs, ours) in enumerate(cases, 1):
         with ThreadPoolExecutor(1) as pool, engine.begin() as other:
             if rival == "flush":
-                store._flush.commit(other, *claim(2 * turn, theirs))
+                store._flush.commit(other, claim(2 * turn, theirs))
             else:
                 other.execute(posts.update().values(likes=int(theirs)))
                 other.execute(votes.insert().values((1, 7)) if theirs else votes.delete())
