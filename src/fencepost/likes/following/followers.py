@@ -283,30 +283,14 @@ class Entry:
         items: The items that it has deleted.
         users: The users that it has deleted.
         changed: The other items whose like rows it may have changed.
-        counted: The items whose counts it has written.
-        stored: The counts that the items it has locked or read had before.
-        surplus: For the items that it has read without a lock, the part of each count without rows.
-        raced: Those of its unlocked items whose counts have changed while it ran.
-        inexact: Its unlocked items, unless the database's row count confirms the likes below.
-        edited: The items whose like rows it has changed by itself, and not through a deletion.
-        replaced: The items whose rows it has deleted, even if a later statement inserts them again.
-        added: The new likes that the counts must include.
-        removed: The former likes that the counts must no longer include.
+        moves: Its effect on the counts, until that has been applied.
     """
 
     step: Step
     items: set[Id] = field(default_factory=set)
     users: set[Id] = field(default_factory=set)
     changed: set[Any] = field(default_factory=set)
-    counted: set[Any] = field(default_factory=set)
-    stored: dict[Id, Any] = field(default_factory=dict)
-    surplus: dict[Id, list[int]] = field(default_factory=dict)
-    raced: set[Id] = field(default_factory=set)
-    inexact: set[Id] = field(default_factory=set)
-    edited: set[Id] = field(default_factory=set)
-    replaced: set[Id] = field(default_factory=set)
-    added: list[Like] = field(default_factory=list)
-    removed: list[Like] = field(default_factory=list)
+    moves: Moves = field(default_factory=Moves)
 
 
 class Account:
@@ -362,24 +346,10 @@ class Account:
     def move_counts(self, connection: Connection, tables: LikeTables, *, is_final: bool) -> None:
         """Add the entries' likes to each count that the application has not written itself."""
         self.catch_up()
-        moves = Moves()
+        moves = Moves(counted=self.counted)
         for entry in self.live():
-            self.counted |= entry.counted
-            new = entry.stored.keys() - moves.before.keys()
-            if None in self.counted:
-                moves.unsure |= new
-            moves.before |= {item: entry.stored[item] for item in new}
-            moves.surplus |= entry.surplus
-            moves.raced |= entry.raced
-            moves.inexact |= entry.inexact
-            moves.edited |= entry.edited
-            moves.replaced |= entry.replaced
-            moves.added += entry.added
-            moves.removed += entry.removed
-            entry.added, entry.removed, entry.stored, entry.surplus = [], [], {}, {}
-            entry.counted, entry.raced, entry.edited, entry.replaced = set(), set(), set(), set()
-            entry.inexact = set()
-        moves.counted = self.counted
+            moves.include(entry.moves)
+            entry.moves = Moves()
         if is_final:
             self.counted, self.first_read = set(), {}
         deltas = moves.apply(connection, tables, is_final=is_final)

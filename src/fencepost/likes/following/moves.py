@@ -30,11 +30,19 @@ from fencepost.sql.dialects import is_mysql
 
 @dataclass
 class Moves:
-    """The sum of a transaction's entries, whose attributes have the same names.
+    """The effect on the counts of one statement, or the sum for a transaction's statements.
 
     Attributes:
-        before: The counts at their first read.
+        added: The new likes that the counts must include.
+        removed: The former likes that the counts must no longer include.
+        before: The counts of the locked or read items, at their first read.
+        surplus: For the items that were read without a lock, the part of each count without rows.
+        counted: The items whose counts the application has written. None stands for any.
         unsure: The items whose first read came after a write of unknown counts.
+        raced: The unlocked items whose counts have changed while a statement ran.
+        inexact: The unlocked items, unless the database's row count confirms their likes.
+        edited: The items whose like rows were changed directly, and not through a deletion.
+        replaced: The items whose rows were deleted, even if a later statement inserts them again.
     """
 
     added: list[Any] = field(default_factory=list)
@@ -47,6 +55,21 @@ class Moves:
     inexact: set[Id] = field(default_factory=set)
     edited: set[Id] = field(default_factory=set)
     replaced: set[Id] = field(default_factory=set)
+
+    def include(self, later: Moves) -> None:
+        """Add the effect of the next statement."""
+        self.counted |= later.counted
+        new = later.before.keys() - self.before.keys()
+        if None in self.counted:
+            self.unsure |= new
+        self.before |= {item: later.before[item] for item in new}
+        self.surplus |= later.surplus
+        self.raced |= later.raced
+        self.inexact |= later.inexact
+        self.edited |= later.edited
+        self.replaced |= later.replaced
+        self.added += later.added
+        self.removed += later.removed
 
     def apply(self, connection: sa.Connection, tables: LikeTables, *, is_final: bool) -> Numbers:
         """Lock the items in sorted order and move their counts. Return how far each has moved."""

@@ -111,9 +111,11 @@ class _Work:
         if is_incomplete(items) and getattr(write.statement, "whereclause", None) is not None:
             (items,) = write.queried([tables.item.name])
         entry = self._ledger.add(self._connection, self._follower)
-        entry.counted = {None} if is_incomplete(items) else self._items(items)
+        entry.moves.counted = {None} if is_incomplete(items) else self._items(items)
         edited = self._account.edited  # A page may have loaded their counts since.
-        entry.changed = (edited if None in entry.counted else edited & entry.counted) - {None}
+        entry.changed = (
+            edited if None in entry.moves.counted else edited & entry.moves.counted
+        ) - {None}
         taken = self._account.taken
         before = lock_items(self._connection, tables, taken.keys() & entry.changed)
         yield
@@ -182,20 +184,22 @@ class _Work:
             gone = (like for like in before - after if like[1] is not None)
             self._account.note_deleted(gone, entry.step)
         if moves_counts:
-            entry.added = [*(after - before).elements()]
-            entry.removed = [*(before - after).elements()]
-            entry.edited = items
+            entry.moves.added = [*(after - before).elements()]
+            entry.moves.removed = [*(before - after).elements()]
+            entry.moves.edited = items
         if counts:
             now = counts.read(self._connection, stored, lock=False)
-            entry.raced = {item for item in now if now[item] != stored[item]}
-            if write.context.cursor.rowcount != len(entry.added) + len(entry.removed):
-                entry.inexact = items
+            entry.moves.raced = {item for item in now if now[item] != stored[item]}
+            if write.context.cursor.rowcount != len(entry.moves.added) + len(entry.moves.removed):
+                entry.moves.inexact = items
 
     def _read_counts(self, entry: Entry, counts: Counts, items: set[Id]) -> dict[Id, Any]:
         """Return the counts of items without a lock. The first read of each notes its surplus."""
         new = self._account.note_read(items, entry.step)
-        entry.stored, entry.surplus = read_surplus(self._connection, self._tables, counts, new)
-        return {**entry.stored, **counts.read(self._connection, items - new, lock=False)}
+        entry.moves.before, entry.moves.surplus = read_surplus(
+            self._connection, self._tables, counts, new
+        )
+        return {**entry.moves.before, **counts.read(self._connection, items - new, lock=False)}
 
     def _deleted_pairs(self, names: list[str], found: list[list[Any]]) -> list[Any] | None:
         """Return the (item, user) of each row that a DELETE can reach, if it names many of both."""
@@ -250,14 +254,14 @@ class _Work:
             )
             call_hook(self._connection, tables, [], self._remove_items(entry, own_items))
             self._remove_users(entry, own_users, liked)
-            entry.replaced |= own_items
+            entry.moves.replaced |= own_items
             items, users = items - own_items, users - own_users
         yield
         # A row can survive, as when a trigger moves it or the database ignores the foreign key.
         gone = items - self._existing(tables.item, items)
         self._remove_users(entry, users - self._existing(user, users), liked, without=gone)
         entry.changed |= gone
-        entry.replaced |= gone
+        entry.moves.replaced |= gone
         if gone:  # An import may insert them again.
             self._account.postponed.append(partial(self._remove_missing, entry, gone))
 
@@ -300,11 +304,11 @@ class _Work:
         claimed = self._account.claim(1, users, entry.step)
         if not autocommits(self._connection):
             # With keep_totals, an earlier deletion has not moved the counts, because it may have pruned.
-            entry.removed += claimed if tables.keep_totals else removed
+            entry.moves.removed += claimed if tables.keep_totals else removed
         elif claimed and self._write.is_flush:  # They stay deleted even if the statement fails.
             entry.changed |= (items := {like[0] for like in claimed})
             self._lock(entry, items)
-            entry.removed += claimed
+            entry.moves.removed += claimed
             self._ledger.move_counts(self._connection, is_final=False)
         gone = {*without}
         call_hook(self._connection, tables, [], [like for like in claimed if like[0] not in gone])
@@ -391,7 +395,9 @@ class _Work:
 
     def _lock(self, entry: Entry, items: set[Id]) -> None:
         self._account.note_read(items, entry.step)
-        entry.stored |= lock_items(self._connection, self._tables, items - entry.stored.keys())
+        entry.moves.before |= lock_items(
+            self._connection, self._tables, items - entry.moves.before.keys()
+        )
 
     def _lock_database(self) -> None:
         if self._connection.dialect.name == "sqlite":  # Only a write takes its lock.
