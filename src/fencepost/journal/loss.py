@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from fencepost._core.commands import parse_map
 from fencepost._core.port import Port
@@ -9,6 +10,7 @@ from fencepost.errors import FencepostError
 from fencepost.journal.protocol import Incident, Shard, ask_server, logger_of
 
 
+@dataclass(eq=False)
 class LossLog:
     """Logs one line per incident, although each shard detects the incident separately.
 
@@ -20,18 +22,13 @@ class LossLog:
         all_committed: Returns whether every acknowledged change is known to be in the source.
     """
 
-    def __init__(
-        self,
-        check_own_changes: Callable[[int], bool] = lambda _: False,
-        all_committed: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._all_committed = all_committed
-        self._check_own_changes = check_own_changes
-        self.source_restored = False
-        """Set when a restore is detected. The owner resets it after discarding its cache."""
-        self.never_opened: set[int] = set()
-        """Shards whose first epoch an adoption has just stored. They had no record to lose."""
-        self._reported: dict[Incident, tuple[str, set[int]]] = {}
+    check_own_changes: Callable[[int], bool] = lambda _: False
+    all_committed: Callable[[], bool] = lambda: False
+    source_restored: bool = False
+    """Set when a restore is detected. The owner resets it after discarding its cache."""
+    never_opened: set[int] = field(default_factory=set)
+    """Shards whose first epoch an adoption has just stored. They had no record to lose."""
+    _reported: dict[Incident, tuple[str, set[int]]] = field(default_factory=dict)
 
     async def __call__(self, io: Port, shard: Shard, incident: Incident, server: str) -> None:
         self.source_restored |= incident in (Incident.SOURCE_RESTORED, Incident.SOURCE_MOVED)
@@ -46,16 +43,16 @@ class LossLog:
         level, message = logging.WARNING, incident.value
         if incident is Incident.SOURCE_MOVED:
             level = logging.INFO
-        elif incident is Incident.DATA_MISSING and self._all_committed():
+        elif incident is Incident.DATA_MISSING and self.all_committed():
             message = "the server has lost its data; committed changes are safe in the database"
-        elif incident is Incident.SERVER_CHANGED and self._all_committed():
+        elif incident is Incident.SERVER_CHANGED and self.all_committed():
             level = logging.INFO
             message = (
                 "the server restarted or failed over; committed changes are safe in the database"
             )
         elif incident is Incident.SERVER_CHANGED and await _restarted_without_loss(io, shard):
             level, message = logging.INFO, "the server restarted from a synced append-only file"
-        elif incident is Incident.SERVER_CHANGED and self._check_own_changes(number):
+        elif incident is Incident.SERVER_CHANGED and self.check_own_changes(number):
             level = logging.INFO
             message = "the server restarted or failed over; checking this process's latest changes"
         logger_of(shard).log(level, "%s %r: %s", shard.feature, shard.name, message)

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import compress
 from time import monotonic
@@ -27,7 +28,7 @@ from fencepost.likes.engine.batching import Accesses
 from fencepost.likes.engine.flushing import Flushing
 from fencepost.likes.engine.shards import ShardSet
 from fencepost.likes.engine.source import SqlReads
-from fencepost.likes.engine.waits import Waits, WouldBlock
+from fencepost.likes.engine.waits import WouldBlock
 from fencepost.likes.protocol.cached import CacheReader, Item
 from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ItemUnsaved
@@ -58,28 +59,19 @@ class StatusReader(Protocol):
         """Return the statuses of the items that exist. With ``charge``, misses can cause loads."""
 
 
+@dataclass(eq=False, repr=False)
 class Reader:
     """Validates the ids of a page, and reads it."""
 
-    def __init__(
-        self,
-        shards: ShardSet,
-        cache: CacheReader,
-        source: SqlReads,
-        fallback: ReadFallback,
-        flushing: Flushing,
-        accesses: Accesses,
-        waits: Waits,
-    ) -> None:
-        self._shards = shards
-        self._cache = cache
-        self._pages = PageReader(shards, cache, source)
-        self._fallback = fallback
-        self._flushing = flushing
-        self._accesses = accesses
-        self._io = waits.request_io
-        self._served = 0
-        self._hits = 0
+    _shards: ShardSet
+    _cache: CacheReader
+    _pages: PageReader
+    _fallback: ReadFallback
+    _flushing: Flushing
+    _accesses: Accesses
+    _io: Port
+    _served: int = 0
+    _hits: int = 0
 
     def stats(self) -> dict[str, float]:
         """Return the counters of reads."""

@@ -35,12 +35,10 @@ from fencepost.likes.store import Id
 class CallerTransaction(CallerLocks, Protocol):
     """The calling thread's own database transaction, as a framework knows it."""
 
-    @property
-    def has_new_users(self) -> Callable[[], bool]:
+    def has_new_users(self) -> bool:
         """Return whether it has created users, which a flush cannot see yet."""
 
-    @property
-    def user_is_missing(self) -> Callable[[Id], bool]:
+    def user_is_missing(self, user: Id, /) -> bool:
         """Return whether a user does not exist."""
 
     def statuses(
@@ -73,25 +71,19 @@ class DeferredChange:
             run_sync(self.likes.set(self.item, self.user, self.change, self.durability))
 
 
+@dataclass(eq=False, repr=False)
 class InTransaction:
     """Wraps a sync reader and writer, so that they work inside the transaction of ``caller``."""
 
-    def __init__(
-        self,
-        caller: CallerTransaction,
-        shards: ShardSet,
-        reader: StatusReader,
-        writer: LikeWriter,
-        fallback: ReadFallback,
-        io: Port,
-    ) -> None:
-        self.caller = caller
-        self._shards = shards
-        self._store = shards.store
-        self._reader = reader
-        self._writer = writer
-        self._fallback = fallback
-        self._io = io
+    caller: CallerTransaction
+    _shards: ShardSet
+    _reader: StatusReader
+    _writer: LikeWriter
+    _fallback: ReadFallback
+    _io: Port
+
+    def __post_init__(self) -> None:
+        self._store = self._shards.store
 
     def blocked_likes_of(
         self, user: Id, saved: Iterable[Id], *, locked: bool = False
