@@ -14,6 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 
+from fencepost._core.iterables import causes
 from fencepost._core.outage import RefusedAsUnsafe
 from fencepost.campus.logs import first_line, log
 from fencepost.errors import (
@@ -155,11 +156,9 @@ def not_erased(error: Exception) -> Problem:
     return problem
 
 
-def from_database(error: BaseException | None) -> bool:
+def from_database(error: BaseException) -> bool:
     """Return whether an error originates in SQL. The library wraps such errors in its own types."""
-    while error is not None and not isinstance(error, SQLAlchemyError):
-        error = error.__cause__
-    return error is not None
+    return any(isinstance(cause, SQLAlchemyError) for cause in causes(error))
 
 
 def to_problem(error: BaseException) -> Problem:
