@@ -9,13 +9,20 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost.campus.api import schemas
-from fencepost.campus.api.operations import BAD_BODY, OUTAGES, JsonResponse, Operation, Success
+from fencepost.campus.api.operations import BAD_BODY, OUTAGES, Api, JsonResponse, Success
 from fencepost.campus.service import Card
 from fencepost.campus.web import forms
 from fencepost.campus.web.paths import root
 from fencepost.campus.web.request import campus_of
 from fencepost.errors import FencepostError
 from fencepost.likes import LikeStatus
+
+api: Final = Api()
+like_api: Final = Api()
+_FIELDS: Final = ("Chess evening", "South lawn", datetime(2026, 3, 1, 17, 30, tzinfo=UTC), 32)
+EXAMPLE: Final = schemas.Activity(12, *_FIELDS, datetime(2026, 2, 1, tzinfo=UTC), 41, liked=True)
+_LIKE: Final = "/api/activities/{id}/likes/{user}"
+_CURSOR: Final = "WzE3NzI0NDU2MDAwMDAwMDAsImFkYSJd"
 
 
 def to_schema(card: Card, user: str | None = None) -> schemas.Activity:
@@ -40,7 +47,15 @@ def _query_user(request: Request) -> str | None:
     return None if user is None else forms.user_name(user)
 
 
+@api.operation(
+    "POST",
+    "/api/activities",
+    Success(201, "The new activity.", EXAMPLE, headers=("Location",)),
+    body=schemas.NewActivity(*_FIELDS),
+    fails=(*BAD_BODY, "invalid-input", "outcome-unknown", "database-unavailable"),
+)
 async def create_activity(request: Request) -> Response:
+    """Create an activity."""
     activity = await campus_of(request).create(forms.new_activity(await forms.read_json(request)))
     body = to_schema(Card(activity, LikeStatus(liked=False, count=0)))
     response = JsonResponse(body, 201)
@@ -48,7 +63,15 @@ async def create_activity(request: Request) -> Response:
     return response
 
 
+@api.operation(
+    "GET",
+    "/api/activities",
+    Success(200, "A page of activities.", schemas.ActivityPage([EXAMPLE], 12)),
+    query=("user", "limit", "after"),
+    fails=("invalid-input", *OUTAGES),
+)
 async def list_activities(request: Request) -> Response:
+    """List activities, newest first."""
     user, after = _query_user(request), forms.query_value(request, "after")
     below = None if after is None else forms.number(after, "after")
     page = await campus_of(request).page(user, below, forms.page_limit(request))
@@ -58,17 +81,41 @@ async def list_activities(request: Request) -> Response:
     return JsonResponse(schemas.ActivityPage(items, int(page.next) if page.next else None))
 
 
+@api.operation(
+    "GET",
+    "/api/activities/{id}",
+    Success(200, "The activity.", EXAMPLE),
+    query=("user",),
+    fails=("not-found", "invalid-input", *OUTAGES),
+)
 async def get_activity(request: Request) -> Response:
+    """Get an activity."""
     user = _query_user(request)
     card = await campus_of(request).card(forms.path_id(request), user)
     return JsonResponse(to_schema(card, user))
 
 
+@api.operation(
+    "PUT",
+    "/api/activities/{id}",
+    Success(200, "The updated activity.", EXAMPLE),
+    body=schemas.NewActivity(*_FIELDS),
+    fails=(*BAD_BODY, "not-found", "invalid-input", *OUTAGES),
+)
 async def replace_activity(request: Request) -> Response:
+    """Replace all fields of an activity (idempotent)."""
     return await _change(request, forms.replacement(await forms.read_json(request)))
 
 
+@api.operation(
+    "PATCH",
+    "/api/activities/{id}",
+    Success(200, "The updated activity.", EXAMPLE),
+    body=schemas.ActivityChange(place="South lawn"),
+    fails=(*BAD_BODY, "not-found", "invalid-input", *OUTAGES),
+)
 async def change_activity(request: Request) -> Response:
+    """Update some fields of an activity (idempotent)."""
     return await _change(request, forms.changes(await forms.read_json(request)))
 
 
@@ -82,69 +129,16 @@ async def _change(request: Request, fields: dict[str, Any]) -> Response:
     return JsonResponse(to_schema(Card(activity, statuses.get(activity.id))))
 
 
+@api.operation(
+    "DELETE",
+    "/api/activities/{id}",
+    Success(204, "The activity was deleted.", media=""),
+    fails=("not-found", "invalid-input", *OUTAGES),
+)
 async def delete_activity(request: Request) -> Response:
+    """Delete an activity with its likes, seats and reminders."""
     await campus_of(request).delete(forms.path_id(request))
     return Response(status_code=204)
-
-
-_FIELDS: Final = ("Chess evening", "South lawn", datetime(2026, 3, 1, 17, 30, tzinfo=UTC), 32)
-EXAMPLE: Final = schemas.Activity(12, *_FIELDS, datetime(2026, 2, 1, tzinfo=UTC), 41, liked=True)
-
-OPERATIONS: Final = [
-    Operation(
-        "POST",
-        "/api/activities",
-        create_activity,
-        "Create an activity",
-        Success(201, "The new activity.", EXAMPLE, headers=("Location",)),
-        body=schemas.NewActivity(*_FIELDS),
-        fails=(*BAD_BODY, "invalid-input", "outcome-unknown", "database-unavailable"),
-    ),
-    Operation(
-        "GET",
-        "/api/activities",
-        list_activities,
-        "List activities, newest first",
-        Success(200, "A page of activities.", schemas.ActivityPage([EXAMPLE], 12)),
-        query=("user", "limit", "after"),
-        fails=("invalid-input", *OUTAGES),
-    ),
-    Operation(
-        "GET",
-        "/api/activities/{id}",
-        get_activity,
-        "Get an activity",
-        Success(200, "The activity.", EXAMPLE),
-        query=("user",),
-        fails=("not-found", "invalid-input", *OUTAGES),
-    ),
-    Operation(
-        "PUT",
-        "/api/activities/{id}",
-        replace_activity,
-        "Replace all fields of an activity (idempotent)",
-        Success(200, "The updated activity.", EXAMPLE),
-        body=schemas.NewActivity(*_FIELDS),
-        fails=(*BAD_BODY, "not-found", "invalid-input", *OUTAGES),
-    ),
-    Operation(
-        "PATCH",
-        "/api/activities/{id}",
-        change_activity,
-        "Update some fields of an activity (idempotent)",
-        Success(200, "The updated activity.", EXAMPLE),
-        body=schemas.ActivityChange(place="South lawn"),
-        fails=(*BAD_BODY, "not-found", "invalid-input", *OUTAGES),
-    ),
-    Operation(
-        "DELETE",
-        "/api/activities/{id}",
-        delete_activity,
-        "Delete an activity with its likes, seats and reminders",
-        Success(204, "The activity was deleted.", media=""),
-        fails=("not-found", "invalid-input", *OUTAGES),
-    ),
-]
 
 
 async def _set_like(request: Request, *, liked: bool) -> Response:
@@ -157,15 +151,39 @@ async def _set_like(request: Request, *, liked: bool) -> Response:
     return JsonResponse(schemas.Like(result.liked, result.count, result.changed))
 
 
+@like_api.operation(
+    "PUT",
+    _LIKE,
+    Success(200, "The new state.", schemas.Like(liked=True, like_count=41, changed=True)),
+    query=("durability",),
+    fails=("not-found", "invalid-input", *OUTAGES),
+)
 def put_like(request: Request) -> Awaitable[Response]:
+    """Like an activity (idempotent)."""
     return _set_like(request, liked=True)
 
 
+@like_api.operation(
+    "DELETE",
+    _LIKE,
+    Success(200, "The new state.", schemas.Like(liked=False, like_count=40, changed=True)),
+    query=("durability",),
+    fails=("not-found", "invalid-input", *OUTAGES),
+)
 def delete_like(request: Request) -> Awaitable[Response]:
+    """Remove a like (idempotent)."""
     return _set_like(request, liked=False)
 
 
+@like_api.operation(
+    "GET",
+    "/api/activities/{id}/likes",
+    Success(200, "A page of users.", schemas.LikerPage([schemas.Liker("ada")], _CURSOR)),
+    query=("limit:rows", "after:cursor"),
+    fails=("not-found", "invalid-input", *OUTAGES),
+)
 async def list_likers(request: Request) -> Response:
+    """List the users who like an activity, newest first."""
     activity_id, after = forms.path_id(request), forms.query_value(request, "after")
     page = await forms.at_cursor(
         campus_of(request).likers(activity_id, after, forms.page_limit(request))
@@ -174,52 +192,17 @@ async def list_likers(request: Request) -> Response:
     return JsonResponse(schemas.LikerPage(likers, page.after))
 
 
+@like_api.operation(
+    "GET",
+    "/api/users/{user}/likes",
+    Success(200, "A page of activities.", schemas.LikedPage([EXAMPLE], None)),
+    query=("limit:rows", "after:cursor"),
+    fails=("invalid-input", *OUTAGES),
+)
 async def list_liked(request: Request) -> Response:
+    """List the activities that a user likes, newest first."""
     user, after = forms.path_user(request), forms.query_value(request, "after")
     page = await forms.at_cursor(campus_of(request).liked(user, after, forms.page_limit(request)))
     return JsonResponse(
         schemas.LikedPage([to_schema(card, user) for card in page.cards], page.next)
     )
-
-
-_LIKE: Final = "/api/activities/{id}/likes/{user}"
-_CURSOR: Final = "WzE3NzI0NDU2MDAwMDAwMDAsImFkYSJd"
-
-LIKE_OPERATIONS: Final = [
-    Operation(
-        "PUT",
-        _LIKE,
-        put_like,
-        "Like an activity (idempotent)",
-        Success(200, "The new state.", schemas.Like(liked=True, like_count=41, changed=True)),
-        query=("durability",),
-        fails=("not-found", "invalid-input", *OUTAGES),
-    ),
-    Operation(
-        "DELETE",
-        _LIKE,
-        delete_like,
-        "Remove a like (idempotent)",
-        Success(200, "The new state.", schemas.Like(liked=False, like_count=40, changed=True)),
-        query=("durability",),
-        fails=("not-found", "invalid-input", *OUTAGES),
-    ),
-    Operation(
-        "GET",
-        "/api/activities/{id}/likes",
-        list_likers,
-        "List the users who like an activity, newest first",
-        Success(200, "A page of users.", schemas.LikerPage([schemas.Liker("ada")], _CURSOR)),
-        query=("limit:rows", "after:cursor"),
-        fails=("not-found", "invalid-input", *OUTAGES),
-    ),
-    Operation(
-        "GET",
-        "/api/users/{user}/likes",
-        list_liked,
-        "List the activities that a user likes, newest first",
-        Success(200, "A page of activities.", schemas.LikedPage([EXAMPLE], None)),
-        query=("limit:rows", "after:cursor"),
-        fails=("invalid-input", *OUTAGES),
-    ),
-]

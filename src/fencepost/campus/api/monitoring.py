@@ -9,11 +9,16 @@ lazy from starlette.requests import Request
 
 from fencepost.campus import health
 from fencepost.campus.api import schemas
-from fencepost.campus.api.operations import JsonResponse, Operation, Success
+from fencepost.campus.api.operations import Api, JsonResponse, Success
 from fencepost.campus.problems import Problem
 from fencepost.campus.web.forms import page_limit
 from fencepost.campus.web.request import campus_of
 lazy from fencepost.campus.service import Campus
+
+api: Final = Api()
+_HOT_ITEM: Final = schemas.HotItem(
+    "likes", 12, 310, 1290, datetime(2026, 3, 1, tzinfo=UTC), "merged"
+)
 
 
 async def hot_report(campus: Campus, limit: int) -> schemas.Hot:
@@ -47,11 +52,26 @@ async def hot_report(campus: Campus, limit: int) -> schemas.Hot:
     )
 
 
+@api.operation(
+    "GET",
+    "/api/hot",
+    Success(200, "Rates as of a second ago.", schemas.Hot([_HOT_ITEM], 2, 70, 5120, 160)),
+    query=("limit",),
+    fails=("invalid-input", "unavailable", "outcome-unknown", "overloaded"),
+)
 async def list_hot(request: Request) -> Response:
+    """List the most requested keys across all processes."""
     return JsonResponse(await hot_report(campus_of(request), page_limit(request)))
 
 
+@api.operation(
+    "GET",
+    "/healthz",
+    Success(200, "All are usable.", schemas.Health("ok", "ok", "ok", "web-1:4711", leads=False)),
+    fails=("unavailable", "database-unavailable"),
+)
 async def healthz(request: Request) -> Response:
+    """Check Redis, the database and its schema."""
     campus = campus_of(request)
     checks, stall = await asyncio.gather(health.check(campus), health.flush_stall(campus))
     healthy = all(state == "ok" for state in checks.values())
@@ -79,41 +99,9 @@ def _is_operator(request: Request) -> bool:
     return True
 
 
+@api.operation("GET", "/metrics", Success(200, "The metrics.", media="text/plain"))
 async def prometheus(request: Request) -> Response:
+    """Get Prometheus metrics."""
     metrics = campus_of(request).metrics
     metrics.redis_up.set(await metrics.backlog.refresh(health.PROBE_TIMEOUT))
     return Response(metrics.text(), media_type="text/plain; version=0.0.4")
-
-
-_HOT_ITEM: Final = schemas.HotItem(
-    "likes", 12, 310, 1290, datetime(2026, 3, 1, tzinfo=UTC), "merged"
-)
-
-OPERATIONS: Final = [
-    Operation(
-        "GET",
-        "/api/hot",
-        list_hot,
-        "List the most requested keys across all processes",
-        Success(200, "Rates as of a second ago.", schemas.Hot([_HOT_ITEM], 2, 70, 5120, 160)),
-        query=("limit",),
-        fails=("invalid-input", "unavailable", "outcome-unknown", "overloaded"),
-    ),
-    Operation(
-        "GET",
-        "/healthz",
-        healthz,
-        "Check Redis, the database and its schema",
-        Success(
-            200, "All are usable.", schemas.Health("ok", "ok", "ok", "web-1:4711", leads=False)
-        ),
-        fails=("unavailable", "database-unavailable"),
-    ),
-    Operation(
-        "GET",
-        "/metrics",
-        prometheus,
-        "Get Prometheus metrics",
-        Success(200, "The metrics.", media="text/plain"),
-    ),
-]

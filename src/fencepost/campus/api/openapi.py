@@ -11,7 +11,7 @@ from starlette.responses import Response
 from fencepost import __version__
 from fencepost._core.iterables import grouped
 from fencepost.campus.api import activities, monitoring, schemas, seats
-from fencepost.campus.api.operations import JsonResponse, Operation, Success
+from fencepost.campus.api.operations import Api, JsonResponse, Operation, Success
 from fencepost.campus.problems import KINDS
 from fencepost.campus.web.forms import LIMIT_DEFAULT, LIMIT_MAX
 from fencepost.campus.web.paths import root
@@ -51,21 +51,15 @@ _COMMON_PROBLEMS: Final = (
 )
 
 
+# Routes are matched in order, so the busiest ones come first.
+OPERATIONS: Final = Api([*activities.like_api, *activities.api, *seats.api, *monitoring.api])
+
+
+@OPERATIONS.operation("GET", "/openapi.json", Success(200, "OpenAPI 3.1."))
 async def openapi_document(request: Request) -> Response:
+    """Get this document."""
     servers = {"servers": [{"url": root(request)}]} if root(request) else {}
     return JsonResponse(document() | servers)
-
-
-# Routes are matched in order, so the busiest ones come first.
-OPERATIONS: Final = [
-    *activities.LIKE_OPERATIONS,
-    *activities.OPERATIONS,
-    *seats.OPERATIONS,
-    *monitoring.OPERATIONS,
-    Operation(
-        "GET", "/openapi.json", openapi_document, "Get this document", Success(200, "OpenAPI 3.1.")
-    ),
-]
 
 
 @cache
@@ -110,7 +104,7 @@ def _describe(operation: Operation) -> dict[str, Any]:
         success["headers"] = {name: {"schema": {"type": "string"}} for name in response.headers}
     described: dict[str, Any] = {
         "operationId": operation.handler.__name__,
-        "summary": operation.summary,
+        "summary": (operation.handler.__doc__ or "").removesuffix("."),
         "parameters": [
             *(_parameter(name, "path") for name in re.findall(r"{(\w+)}", operation.path)),
             *(_parameter(name, "query") for name in operation.query),

@@ -35,7 +35,7 @@ class Operation:
         method: The HTTP method.
         path: The path template.
         handler: Serves the request. Its name is the published ``operationId``, so keep it stable.
-        summary: A one-line description.
+            Its docstring is the published summary.
         success: The successful response.
         query: Keys of ``openapi.PARAMETERS``. A suffix after a colon selects a variant.
         body: An example of the request body, whose type is the schema.
@@ -45,11 +45,32 @@ class Operation:
     method: str
     path: str
     handler: Handler
-    summary: str
     success: Success
-    query: tuple[str, ...] = ()
-    body: msgspec.Struct | None = None
-    fails: tuple[str, ...] = ()
+    query: tuple[str, ...]
+    body: msgspec.Struct | None
+    fails: tuple[str, ...]
+
+
+class Api(list[Operation]):
+    """Operations in the order of their declaration."""
+
+    def operation(
+        self,
+        method: str,
+        path: str,
+        success: Success,
+        *,
+        query: tuple[str, ...] = (),
+        body: msgspec.Struct | None = None,
+        fails: tuple[str, ...] = (),
+    ) -> Callable[[Handler], Handler]:
+        """Declare the decorated function as the handler of an ``Operation``."""
+
+        def declare(handler: Handler) -> Handler:
+            self.append(Operation(method, path, handler, success, query, body, fails))
+            return handler
+
+        return declare
 
 
 def routes(operations: Iterable[Operation]) -> list[Route]:
