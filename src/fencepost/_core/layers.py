@@ -10,7 +10,7 @@ from typing import Any, Final
 _MAX_LAYERS: Final = 200
 """This ends the search if wrappers refer to each other, or if a proxy invents attributes."""
 _ANY_ARGUMENTS: Final = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
-_FUNCTION_TYPES: Final = (FunctionType, MethodType, functools.partial)
+FUNCTION_TYPES: Final = (FunctionType, MethodType, functools.partial)
 
 
 def layers_of(function: Callable[..., Any], *, undeclared: bool = False) -> list[Any]:
@@ -54,4 +54,4 @@ def _held_by_wrapper(layer: Any) -> list[Any]:
         with contextlib.suppress(ValueError):  # The variable is not set yet.
             held.append(cell.cell_contents)
     # Other objects may be lazy proxies, which load their target when they are inspected.
-    return [value for value in held if type(value) in _FUNCTION_TYPES]
+    return [value for value in held if type(value) in FUNCTION_TYPES]

@@ -8,12 +8,12 @@ import dis
 import functools
 import inspect
 from collections.abc import Iterator
-from types import CodeType, FunctionType, MethodType
-from typing import Any, Final, Literal
+from types import CodeType
+from typing import Any, Literal
 
+from fencepost._core.layers import FUNCTION_TYPES
 from fencepost._serialization.call_keys import function_name
 
-FUNCTION_TYPES: Final = (FunctionType, MethodType, functools.partial)
 Role = Literal["name", "code", "default", "held", "global"]
 """What a part is to its function.
 

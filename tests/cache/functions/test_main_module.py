@@ -6,8 +6,6 @@ import types
 
 import pytest
 
-from fencepost.cache.functions import inputs
-
 FORMS = {
     "plain": "def load(year): return {0!r}",
     "decorated": "@timed\ndef load(year): return {0!r}",
@@ -70,5 +68,5 @@ def test_notebook_notices_an_edit_after_a_restart(main, define, form, key):
 
 
 def test_notebook_misses_an_edit_without_the_hash(main, define, monkeypatch):
-    monkeypatch.setattr(inputs, "_of_code", lambda code: "")
+    monkeypatch.setattr("fencepost._serialization.functions._of_code", lambda code: "")
     assert [define(version)(1) for version in "ab"] == ["a", "a"]
