@@ -1,12 +1,10 @@
 """Identify the task that runs the calling code, or else the thread.
 
 FastAPI runs each sync dependency, route and background task of a request in some thread of AnyIO's
-pool, with its own copy of the context. AnyIO has no hook for that, so ``to_thread.run_sync`` is wrapped.
-These calls then count as the request's task, which awaits each of them.
+pool, with its own copy of the context. These calls count as the request's task, which awaits each of them.
 """
 
 import asyncio
-import functools
 import itertools
 import sys
 import threading
@@ -17,6 +15,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from fencepost._libraries import anyio
+from fencepost._libraries.asyncio import running_loop
 
 _MAX_RECENT: Final = 16
 _numbers: Final = itertools.count(1)
@@ -53,7 +52,7 @@ in_loader: Final = ContextVar("fencepost_in_loader", default=False)
 
 def runner() -> Runner:
     """Return the caller's runner."""
-    if task := asyncio._get_running_loop() and asyncio.current_task():  # noqa: SLF001
+    if task := running_loop() and asyncio.current_task():
         return _runner_of(task)
     thread, known = threading.get_ident(), _of_thread.get(None)
     if known is None or known[0] != thread:
@@ -93,33 +92,23 @@ class loading:
 def follow_anyio() -> None:
     """Wrap AnyIO's ``run_sync``, if the process has imported AnyIO."""
     if sys.modules.get("anyio"):
-        _wrap_run_sync()
+        anyio.wrap_run_sync(_run_for_caller)
 
 
-@functools.cache
-def _wrap_run_sync() -> None:
-    from anyio import to_thread
+async def _run_for_caller(run_sync: Any, function: Callable[[], Any]) -> Any:
+    """Give a call in AnyIO's pool the caller's runner, and the caller the watches that it begins."""
+    caller, watches = runner(), watching.get()
+    if not caller.request:
+        caller.request = caller.number
+        _request.set(caller.number)
 
-    run_sync = to_thread.run_sync
-
-    @functools.wraps(run_sync)
-    async def for_caller(func: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        if not asyncio._get_running_loop():  # noqa: SLF001 - Trio's tasks all share one thread.
-            return await run_sync(func, *args, **options)
-        caller, watches = runner(), watching.get()
-        if not caller.request:
-            caller.request = caller.number
-            _request.set(caller.number)
-
-        def work() -> Any:
-            nonlocal watches
-            _of_thread.set((threading.get_ident(), caller))
-            result = func(*args)
-            watches = watching.get()
-            return result
-
-        result = await run_sync(work, **options)
-        watching.set(watches)
+    def work() -> Any:
+        nonlocal watches
+        _of_thread.set((threading.get_ident(), caller))
+        result = function()
+        watches = watching.get()
         return result
 
-    to_thread.run_sync = for_caller  # type: ignore[assignment]
+    result = await run_sync(work)
+    watching.set(watches)
+    return result

@@ -51,6 +51,13 @@ def connections_of(session: Any) -> dict[Any, bool]:
     }
 
 
+def binds_of(session: Any) -> list[Any]:
+    """Return the engines and connections that a session or a sessionmaker was given."""
+    settings = getattr(session, "kw", None) or getattr(session, "__dict__", {})
+    by_table = settings.get("binds") or settings.get("_Session__binds") or {}
+    return [*filter(None, (settings.get("bind"), *by_table.values()))]
+
+
 def is_in_begin_block(connection: Any) -> bool:
     """Return whether a ``with`` block will end a connection's transaction. It may be gone."""
     return connection is None or connection._trans_context_manager is not None
