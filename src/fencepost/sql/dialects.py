@@ -26,7 +26,7 @@ _MYSQL_TABLE_WAIT: Final = "@@session.lock_wait_timeout"
 _brief_wait: Final = ContextVar("fencepost_brief_lock_wait", default="")
 
 
-def brief_lock_waits(seconds: float = 0.25) -> contextlib.AbstractContextManager[None]:
+def brief_lock_waits(seconds: float = 0.25) -> contextlib.AbstractContextManager[object]:
     """Make the writes in the block give up on a lock after ``seconds``, or after 1 s on MySQL."""
     return _brief_wait.set(f"{seconds * 1000:.0f}ms")
 

@@ -269,7 +269,7 @@ class Cascades:
 # subtracted at once, and added again if the application goes on to subtract them too.
 
 
-def own_statements() -> contextlib.AbstractContextManager[None]:
+def own_statements() -> contextlib.AbstractContextManager[object]:
     """Keep the listener from following the statements of a block."""
     return is_own.set(True)
 
