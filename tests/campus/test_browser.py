@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.browser
 expect.set_options(timeout=30_000)
 
-ROUNDS = 25
-ROUNDS_WITHOUT_SCRIPT = 5  # nothing there is asynchronous: each round is the same four requests
 TOMORROW = datetime.now(UTC) + timedelta(hours=20)
 SEQUENCE = itertools.count()
 PULSE_MS = 4_000
@@ -148,8 +146,8 @@ def in_api(service: Serve, item: int, user: str) -> tuple[bool, int]:
 
 @pytest.mark.parametrize(
     ("script", "rounds"),
-    [(True, ROUNDS), (False, ROUNDS_WITHOUT_SCRIPT)],
-    ids=["script", "no-script"],
+    [(True, 5), (False, 2), pytest.param(True, 25, marks=pytest.mark.variant)],
+    ids=["script", "no-script", "script-25"],
 )
 def test_last_unlike_survives_reloads(
     visit: Callable[..., Any], item: int, service: Serve, script: bool, rounds: int

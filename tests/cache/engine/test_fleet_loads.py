@@ -147,7 +147,8 @@ def test_failure_to_request_a_permit_releases_the_lease(
         start(thread)
 
     start = threading.Thread.start
-    with Client.from_url(server_url, namespace=namespace) as client:
+    # Closing waits this long for the renewer, which has not started.
+    with Client.from_url(server_url, namespace=namespace, timeout=3) as client:
         cache = client.cache("products", max_loads_total=1)
         monkeypatch.setattr(threading.Thread, "start", fail_to_start)
         with pytest.raises(RuntimeError, match="can't start"):
