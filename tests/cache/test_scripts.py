@@ -256,6 +256,7 @@ def test_unconditional_write_brings_the_old_value_back(client: Client, namespace
 BAD_TTLS = [0, -1, "1.5", "nan", "inf", "", "x", 2**63, "1e3", "01", " 1", "+1", 10**15]
 
 
+@pytest.mark.rotate("client", "verb")
 @pytest.mark.parametrize("ttl_ms", BAD_TTLS)
 @pytest.mark.parametrize("verb", ["publish", "set", "end", "claim", "renew", "begin", "touch"])
 def test_invalid_ttl_changes_nothing(key: Key, verb: str, ttl_ms: Any) -> None:

@@ -240,6 +240,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.rotate("fault", keep=["mariadb-pool timeout"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_failure_at_each_sql_step_loses_no_acknowledged_write(engine, client, fault, monkeypatch):
     """Fails each statement and commit in turn, from opening the shard to saving the batch."""

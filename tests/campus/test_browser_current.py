@@ -137,6 +137,7 @@ def poll(visitor):
     return reply.value
 
 
+@pytest.mark.rotate("has")
 @pytest.mark.parametrize("has", ["seat", "reminder"])
 @pytest.mark.parametrize(
     "path", ["/?q=Live{}x", "/likes", "/activities/{}", "/activities/{}/seat", "/seats"]

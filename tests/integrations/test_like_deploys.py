@@ -52,6 +52,7 @@ def start(site, server_url, namespace):
         yield partial(Process, site, connect)
 
 
+@pytest.mark.rotate("database_url", keep=["sqlite-('behind', 'committed', 'own view')"])
 @pytest.mark.parametrize(
     "setups", [("own view", "committed", "behind"), ("behind", "committed", "own view")], ids=str
 )

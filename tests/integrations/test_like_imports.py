@@ -43,6 +43,7 @@ def set_count(site, count):
     run(site, sa.update(site.Post).filter_by(id=1).values(count=count))
 
 
+@pytest.mark.rotate("database_url", keep=["mariadb-3-before0-added0-removed0-3"])
 @pytest.mark.parametrize(
     ("count", "before", "added", "removed", "expected"),
     [
@@ -77,6 +78,7 @@ def test_control_import_doubles_without_the_comparison(site, client, monkeypatch
     assert site.counters() == [6, 0]
 
 
+@pytest.mark.rotate("database_url")
 @pytest.mark.parametrize("hook", [None, lambda *_: None])
 def test_statements_and_loaded_rows_follow_the_change(site, client, hook):
     numbers = range(10, 910)
@@ -360,6 +362,7 @@ def play(site, seed, *, has_cache):
     return history
 
 
+@pytest.mark.rotate("database_url", "seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_random_steps_end_alike_with_a_like_cache(site, client, seed):
     expected = play(site, seed, has_cache=False)

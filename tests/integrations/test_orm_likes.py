@@ -268,6 +268,7 @@ def test_commit_succeeds_while_redis_is_down(site):
     assert site.session.get(site.Post, 2).count == 1
 
 
+@pytest.mark.rotate("api")
 @pytest.mark.parametrize("api", ["sync", "async"])
 async def test_async_session(site, database_url, server_url, namespace, api):
     engine = create_async_engine(async_url(database_url))

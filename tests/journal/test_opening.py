@@ -135,6 +135,7 @@ class OwnRaise(SqlLikes):
         return super().raise_epoch(place, seen, epoch)
 
 
+@pytest.mark.rotate("open_likes")
 @pytest.mark.parametrize("empty", [False, True])
 @pytest.mark.parametrize(("store_type", "expected"), [(SqlLikes, 2), (OwnRaise, SHARDS)])
 async def test_shards_share_their_new_epochs_after_a_restart(

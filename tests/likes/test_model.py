@@ -299,6 +299,7 @@ def engine(request: pytest.FixtureRequest, kind: str) -> Iterator[Engine]:
     engine.dispose()
 
 
+@pytest.mark.rotate("variant", keep=["postgres-pages"])
 @pytest.mark.parametrize("variant", range(len(VARIANTS)), ids=["small", "pages", "one by one"])
 @pytest.mark.parametrize("kind", ["postgres", "mariadb"])
 def test_likes_are_sets_on_database_servers(

@@ -26,6 +26,15 @@ def test_only_async(api): ...
 @pytest.mark.parametrize("loop", [("asyncio", {}), ("asyncio", {"use_uvloop": True})], ids="pu")
 def test_loops(loop): ...
 """
+ROTATING = """
+import pytest
+
+@pytest.mark.rotate({})
+@pytest.mark.parametrize("table", "xyz")
+@pytest.mark.parametrize("database", "sp")
+@pytest.mark.parametrize("protected", [1, 0])
+def test_it(protected, database, table): ...
+"""
 MANUAL = f"""
 import time
 from sybil import Sybil
@@ -38,7 +47,7 @@ pytest_collect_file = Sybil([parser], patterns=["*.md"]).pytest()
 
 @pytest.fixture
 def file(pytester, monkeypatch):
-    pytester.makeini("[pytest]\nmarkers =\n extended\n essential\n variant")
+    pytester.makeini("[pytest]\nmarkers =\n extended\n essential\n variant\n rotate")
     monkeypatch.setattr(durations, "FILE", pytester.maketxtfile("{}"))
     return durations.FILE
 
@@ -135,6 +144,21 @@ def test_case_multiplies_only_over_what_its_subject_branches_on(pytester, file, 
     pytester.makepyfile(**{path: MATRIX})
     every = unmarked(pytester, len, "variant")
     assert {*every} - {*unmarked(pytester, variants.mark_variants, "variant")} == dropped
+
+
+@pytest.mark.parametrize(
+    ("arguments", "kept"),
+    [
+        ('"table"', "1-s-x 1-p-y 0-s-z 0-p-x"),
+        ('"table", "database"', "1-s-x 1-p-z 0-p-y"),
+        ('"table", "database", keep=["0-s-x"]', "1-s-x 1-p-z 0-s-x 0-p-y"),
+    ],
+)
+def test_rotating_parameters_take_turns(pytester, file, arguments, kept):
+    pytester.makepyfile(test_one=ROTATING.format(arguments))
+    assert unmarked(pytester, variants.mark_variants, "variant") == [
+        f"test_it[{case}]" for case in kept.split()
+    ]
 
 
 def test_lists_of_variants_name_existing_tests(pytestconfig):

@@ -1,9 +1,15 @@
 """Marks a case as a ``variant`` if it repeats another over something that its subject does not branch on.
 
-CI leaves these to ``make test-variants``. A database is never such a thing.
+CI leaves these to ``make test-variants``. Two rules find them:
+
+- The event loop and the API multiply only the tests of code that branches on them.
+- ``@pytest.mark.rotate("api", "table")`` lets the values of those parameters take turns. CI runs each
+  combination of the other parameters, each value of the named ones, and each control.
+  ``keep=["id"]`` adds the cases that alone reach a branch of the source.
 """
 
 from collections import defaultdict
+from itertools import combinations
 
 import pytest
 
@@ -33,6 +39,41 @@ _APIS = ("sync", "threads", "async")
 
 
 def mark_variants(items):
+    _mark_loops_and_apis(items)
+    rotating = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("rotate") and not item.get_closest_marker("variant"):
+            rotating[item.nodeid.partition("[")[0]].append(item)
+    for cases in rotating.values():
+        for item in {*cases} - _covering_set(cases):
+            item.add_marker(pytest.mark.variant)
+
+
+def _covering_set(cases):
+    """Choose cases until all values have appeared, and prefer those that have new pairs of values."""
+    mark = cases[0].get_closest_marker("rotate")
+    values, pairs = {}, {}
+    for item in cases:
+        params = {name: repr(value) for name, value in item.callspec.params.items()}
+        pairs[item] = {*combinations(params.items(), 2)}
+        rotated = [(name, params.pop(name)) for name in mark.args]
+        values[item] = {*rotated, tuple(params.items())}
+    chosen, seen = set(), set()
+    missing = set().union(*values.values())
+    while missing:
+        item = max(cases, key=lambda case: (len(values[case] & missing), len(pairs[case] - seen)))
+        chosen.add(item)
+        missing -= values[item]
+        seen |= pairs[item]
+    return chosen | {item for item in cases if _always_runs(item, mark)}
+
+
+def _always_runs(item, mark):
+    is_kept = item.callspec.id in mark.kwargs.get("keep", ())
+    return is_kept or "control" in item.name or item.get_closest_marker("essential")
+
+
+def _mark_loops_and_apis(items):
     """Keep the plain loop and the sync API, or else the only case that a test has."""
     groups = defaultdict(list)
     for item in items:

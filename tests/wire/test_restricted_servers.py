@@ -181,6 +181,7 @@ def documented_acl():
     return acl.split()
 
 
+@pytest.mark.rotate("protocol", keep=["redis-8-3"])
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("binary", MATRIX)
 async def test_documented_acl_allows_every_feature(binary, protocol, tmp_path):

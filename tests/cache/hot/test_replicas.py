@@ -194,6 +194,7 @@ def end(pair: Pair) -> None:
     pair.replica.kill()
 
 
+@pytest.mark.rotate("kind", keep=["async-end"])
 @pytest.mark.parametrize("fault", [stop, end])
 @both_apis
 async def test_primary_serves_reads_when_the_replica_fails(

@@ -42,6 +42,7 @@ async def saved(writer):
     await until(lambda: writer.stats()["saved"])
 
 
+@pytest.mark.rotate("flusher")
 @pytest.mark.parametrize("flusher", ["automatic", "dedicated"])
 @pytest.mark.parametrize("plain", [False, True], ids=["async def", "returns an awaitable"])
 def test_rollback_of_the_waiting_request_loses_no_value(isolated, flusher, plain):

@@ -301,6 +301,7 @@ def play(name, configure):
     return thread
 
 
+@pytest.mark.rotate("database_url", keep=["middleware-mariadb", "leader-mariadb"])
 @on_servers
 @pytest.mark.parametrize("name", CALLBACKS)
 def test_callback_keeps_its_transaction_while_it_calls_each_feature(name, configure):

@@ -73,6 +73,7 @@ def save_revision(value="new"):
     return Loaded(value, revision=2)
 
 
+@pytest.mark.rotate("notes")
 @on_every_database
 @pytest.mark.parametrize("block", [transaction.atomic, failing_request])
 def test_value_of_an_open_transaction_is_never_cached(notes, block):

@@ -25,6 +25,7 @@ def take_snapshot(site):
         admin.command("SAVE")
 
 
+@pytest.mark.rotate("kind")
 @every_kind("sqlite", "sqlite-threads")
 def test_any_call_may_be_the_first_on_an_empty_server(site):
     process = site.deploy()
@@ -52,6 +53,7 @@ def test_control_missing_record_looks_like_one_of_likes(site, monkeypatch):
         site.start().check()
 
 
+@pytest.mark.rotate("kind")
 @every_kind(*EVERY_DATABASE)
 def test_empty_server_loses_only_pending_changes(site, caplog):
     process = site.deploy()
@@ -80,6 +82,7 @@ def test_empty_server_loses_only_pending_changes(site, caplog):
         assert levels == ["WARNING"]
 
 
+@pytest.mark.rotate("kind")
 @every_kind(*EVERY_DATABASE)
 def test_older_data_undoes_no_saved_change(site):
     process = site.deploy()

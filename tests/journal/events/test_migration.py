@@ -48,6 +48,7 @@ def is_blocking(connection):
     return connection.exec_driver_sql(f"SELECT count(*) FROM pg_locks WHERE {blocked}").scalar()
 
 
+@pytest.mark.rotate("kind")
 @every_kind("psycopg", once=["psycopg-threads"])
 @pytest.mark.parametrize("caller", ["flusher", "drain"])
 def test_flush_gives_way(site, caller, caplog):
@@ -68,6 +69,7 @@ def test_flush_gives_way(site, caller, caplog):
     site.assert_settles(process, {(1, 7)})
 
 
+@pytest.mark.rotate("kind")
 @every_kind(*SERVERS, once=VARIANTS)
 def test_page_and_click_keep_their_limits(site):
     process = site.deploy(flush_delay=0, commit_wait=0.2)

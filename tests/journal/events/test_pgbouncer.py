@@ -17,6 +17,7 @@ def pooled_url(site):
     return sa.make_url(site.enter_context(pgbouncer(site.url)))
 
 
+@pytest.mark.rotate("kind", keep=["write-behind-pg8000"])
 @every_kind(*BEHIND_POOLER)
 def test_other_clients_of_the_pool_see_no_setting(site, driver, pooled_url):
     def look(*_):

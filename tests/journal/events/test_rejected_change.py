@@ -1,10 +1,13 @@
 """The database rejects one change, and the others go on."""
 
+import pytest
+
 from journal.events.drivers import EVERY_DATABASE
 from journal.events.kinds import every_kind
 from journal.events.processes import BANNED
 
 
+@pytest.mark.rotate("kind")
 @every_kind(*EVERY_DATABASE)
 def test_only_the_rejected_change_becomes_a_dead_letter(site):
     process = site.deploy()

@@ -64,6 +64,7 @@ def role_url(site, last_releases_tables):
     return site.url.set(username=role)
 
 
+@pytest.mark.rotate("kind", keep=["write-behind-mariadb"])
 @every_kind("psycopg", "mariadb")
 def test_deploy_and_traffic_need_no_ddl(site, role_url, caplog):
     engine = sa.create_engine(role_url, poolclass=sa.NullPool)

@@ -46,6 +46,7 @@ def test_process_starts_while_redis_is_down(site, caplog):
     assert_recovers(site, process)
 
 
+@pytest.mark.rotate("kind")
 @every_kind("psycopg", "mariadb", once=["psycopg-threads", "asyncpg", "mariadb-threads"])
 def test_process_starts_while_the_database_is_down(site, caplog):
     with site.deploy() as earlier:

@@ -392,6 +392,7 @@ def test_read_only_table_is_reported_and_likes_are_saved(engine, client, caplog)
     assert "permission denied for table fencepost_lease" in caplog.text
 
 
+@pytest.mark.rotate("database_url")
 @pytest.mark.parametrize("event", ["restart", "renewal", "control"])
 def test_likes_that_a_restored_database_has_lost_leave_the_cache(engine, client, caplog, event):
     likes, bystander = likes_in(client, engine), likes_in(client, engine)

@@ -22,6 +22,9 @@ def open_site(vendor, databases, server_url):
     return open_site
 
 
+@pytest.mark.rotate(
+    "table", "api", keep=["reads-soft-sqlite-async", "rejected_likes-vote-sqlite-async"]
+)
 @LIKES.parametrize("sync", "async")
 def test_likes(case, table, api, open_site):
     with open_site(table, api) as site:
@@ -33,6 +36,7 @@ def test_every_public_operation_has_a_case(cache_class):
     assert LIKES.missing_from(cache_class) == set()
 
 
+@pytest.mark.rotate("table", "api", keep=["clicks_on_uncached_items-emoji-sqlite-async"])
 @REACTIONS.parametrize("sync", "async")
 def test_reactions(case, table, api, open_site):
     with open_site(table, api) as site:

@@ -56,6 +56,7 @@ async def item_with_pending_changes(likes, engine, item):
     return item
 
 
+@pytest.mark.rotate("open_likes")
 @pytest.mark.parametrize("lose_reply", [False, True], ids=["busy", "disconnect"])
 @pytest.mark.parametrize("name", OPERATIONS)
 async def test_failure_at_each_step_loses_no_acknowledged_change(

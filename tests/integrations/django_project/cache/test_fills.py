@@ -63,6 +63,7 @@ def _no_earlier_misses():
     fills._on_response()
 
 
+@pytest.mark.rotate("database_url")
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("fill", FILLS.values(), ids=FILLS)
 @pytest.mark.parametrize("is_own", [False, True])
@@ -72,6 +73,7 @@ def test_commit_removes_only_what_another_caller_has_filled(fill, is_own):
     assert (KEY in cache) == is_own
 
 
+@pytest.mark.rotate("database_url")
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("store", STAYS.values(), ids=STAYS)
 def test_commit_leaves_what_was_not_loaded(store):

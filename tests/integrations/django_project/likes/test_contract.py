@@ -63,6 +63,15 @@ def site(open_site, table, api):
         yield site
 
 
+@pytest.mark.rotate(
+    "table",
+    "api",
+    keep=[
+        "clicks_on_uncached_items-vote-mariadb-atomic",
+        "clicks_on_uncached_items-generic_int-postgres-async",
+        "writes_by_other_code-soft-sqlite-async",
+    ],
+)
 @LIKES.parametrize("sync", "async", "atomic")
 def test_likes(case, site):
     LIKES.run(case, site)
@@ -73,6 +82,7 @@ def test_every_public_operation_has_a_case(cache_class):
     assert LIKES.missing_from(cache_class) <= {"blocked_likes_of"}  # A step of forget_user().
 
 
+@pytest.mark.rotate("table", "api", keep=["reads-emoji-sqlite-async", "lists-emoji-sqlite-async"])
 @REACTIONS.parametrize("sync", "async", "atomic")
 def test_reactions(case, site):
     REACTIONS.run(case, site)
@@ -83,6 +93,7 @@ def test_every_operation_of_reactions_has_a_case(cache_class):
     assert REACTIONS.missing_from(cache_class) <= {"blocked_likes_of"}
 
 
+@pytest.mark.rotate("table")
 @EDITS.parametrize("sync")
 def test_edits(case, site):
     EDITS.run(case, site)

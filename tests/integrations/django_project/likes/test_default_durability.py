@@ -20,6 +20,7 @@ def likes(database, configure):
         yield get_likes("posts")
 
 
+@pytest.mark.rotate("database_url")
 @on_every_database
 @pytest.mark.parametrize("rolls_back", [False, True])
 def test_like_is_saved_when_a_writing_request_ends(likes, rolls_back):

@@ -121,6 +121,7 @@ def in_a_test_case():
         transaction.set_rollback(True)
 
 
+@pytest.mark.rotate("full_max")
 @on_every_database
 @pytest.mark.parametrize("full_max", [2, 100])
 def test_reads_lists_audits_and_repairs_equal_those_of_the_real_store(

@@ -138,6 +138,7 @@ def site(configure, connect_database, database_url):
     apps.get_model("contenttypes", "ContentType").objects.clear_cache()
 
 
+@pytest.mark.rotate("shape", keep=["stars-postgres"])
 @on_every_database
 @pytest.mark.parametrize("shape", SHAPES)
 def test_totals_follow_clicks_edits_transactions_and_deletions(site, shape):
@@ -180,6 +181,7 @@ def test_totals_follow_clicks_edits_transactions_and_deletions(site, shape):
     assert (+site.reported, -site.reported) == ({}, unreported)
 
 
+@pytest.mark.rotate("shape")
 @on_every_database
 @pytest.mark.parametrize("shape", ["votes", "stars"])
 def test_helper_saves_reactions_in_the_transaction_of_a_test(site, shape):
@@ -205,6 +207,7 @@ def test_helper_saves_reactions_in_the_transaction_of_a_test(site, shape):
     site.expect(0, 0)
 
 
+@pytest.mark.rotate("shape")
 @on_every_database
 @pytest.mark.parametrize("shape", ["thumbs", "emoji"])
 def test_weights_apply_to_clicks_edits_and_deletions(site, shape):

@@ -236,6 +236,7 @@ def claim_through_crashes(move):
     assert move.wrong_parts() == set()
 
 
+@pytest.mark.rotate("kind", "orm", keep=["postgres-votes-sqlalchemy"])
 @with_both_orms
 @pytest.mark.parametrize(
     ("database_url", "kind"),

@@ -31,6 +31,7 @@ def post_with_unseen_rows():
     return post
 
 
+@pytest.mark.rotate("database_url")
 @on_every_database
 @pytest.mark.parametrize(("imported", "expected"), [(3, 3), (500, 503), (0, 3)])
 def test_rows_of_one_call_are_added_unless_the_count_has_them(database, imported, expected):

@@ -147,6 +147,7 @@ def elsewhere(work):
         return thread.submit(run).result()
 
 
+@pytest.mark.rotate("shape", "cache", keep=["votes-likes-postgres"])
 @on_every_database
 @pytest.mark.parametrize(("shape", "cache"), SHAPES)
 def test_each_edit_moves_the_totals_by_its_difference(site, shape, cache):
@@ -373,6 +374,7 @@ def after_deletion_of_like(answers, action):
         cursor.execute(f"CREATE TRIGGER less AFTER DELETE ON {table} FOR EACH ROW {run}")
 
 
+@pytest.mark.rotate("shape")
 @on_every_database
 @pytest.mark.parametrize(
     ("shape", "action"), [("votes", "ups - 1"), ("thumbs", "ups - 1"), ("votes", "ups")]

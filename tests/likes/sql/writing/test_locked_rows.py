@@ -85,6 +85,7 @@ def test_only_the_item_that_needs_a_locked_row_is_left_out(store, row):
     assert drifted(store.engine) == []
 
 
+@pytest.mark.rotate("open_likes")
 @pytest.mark.parametrize("row", ["item", "user"])
 async def test_locked_row_does_not_stall_other_items(store, open_likes, caplog, row):
     likes = open_likes(store, shards=1)
@@ -104,6 +105,7 @@ async def test_locked_row_does_not_stall_other_items(store, open_likes, caplog, 
     assert "has locked the row of item 1" in caplog.text
 
 
+@pytest.mark.rotate("open_likes")
 @on_servers
 @pytest.mark.parametrize("row", LOCKS)
 async def test_reader_does_not_wait_for_its_own_lock(store, open_likes, row):
