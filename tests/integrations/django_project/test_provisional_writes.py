@@ -98,6 +98,24 @@ def test_transaction_without_autocommit(notes, end):
         transaction.set_autocommit(True)
 
 
+@on_every_database
+def test_transaction_that_opens_a_new_threads_connection():
+    def script():
+        Watch(
+            port
+        ).stop()  # This thread has now searched for transactions, and found no connection.
+        transaction.set_autocommit(False)
+        watch = Watch(port)
+        write("new")
+        found = watch.stop()
+        transaction.rollback()
+        return [each.is_open for each in found]
+
+    port = get_client().port
+    elsewhere(script)  # The first run imports modules, which causes another search.
+    assert elsewhere(script) == [False]
+
+
 @on_sqlite
 def test_invalidation_is_repeated_although_a_callback_fails(notes):
     with pytest.raises(ZeroDivisionError), transaction.atomic():  # noqa: PT012
