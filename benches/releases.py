@@ -16,21 +16,25 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from benches import ROOT, publish, tables
+from benches import ROOT, tables
 from benches.rounds import Row
 from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION, release_tree
 
 MAX_FALL = 0.1
 HEADLINES = {work for works in tables.SUMMARY.values() for work in works}
+SECTIONS = (
+    "likes_clicks",
+    "sync_functions",
+    "in_process",
+    "write_strategies",
+    "lock",
+    "sync_jobs",
+    "sync_jobs_sql",
+)
+"""The sections that measure a headline."""
 
 type Ratios = Mapping[str, float]
 """The throughput ratio of each headline of a section, in one run."""
-
-
-def headline_sections() -> list[str]:
-    """Return the sections whose published results include a headline."""
-    published = json.loads(publish.RESULTS.read_text())
-    return [name for name, result in published.items() if headline_ratios(result["rows"])]
 
 
 def headline_ratios(rows: Sequence[Row]) -> Ratios:
@@ -76,23 +80,25 @@ def compare(pairs: Sequence[Sequence[Ratios]]) -> bool:
 
 
 def main() -> int:
-    sections = headline_sections()
     parser = argparse.ArgumentParser("python -m benches.releases", description=__doc__)
     add = parser.add_argument
-    add("--only", metavar="REGEX", default="", help=f"select from {', '.join(sections)}")
+    add("--only", metavar="REGEX", default="", help=f"select from {', '.join(SECTIONS)}")
     add("--turns", type=int, default=3, help="runs of each section per release (default: 3)")
     options, others = parser.parse_known_args()
     try:
-        selected = [name for name in sections if re.search(options.only, name)]
+        selected = [name for name in SECTIONS if re.search(options.only, name)]
     except re.error as error:
         parser.error(f"--only is not a regular expression: {error}")
     if not selected:
-        parser.error(f"--only matches none of {', '.join(sections)}")
+        parser.error(f"--only matches none of {', '.join(SECTIONS)}")
     if options.turns < 1:
         parser.error("--turns must be at least 1")
     results = {name: list(paired_turns(name, options.turns, others)) for name in selected}
     print(f"Change of the throughput ratios since {PREVIOUS_VERSION}:")
     verdicts = [compare(pairs) for pairs in results.values()]
+    measured = {work for pairs in results.values() for work in pairs[0][0]}
+    if not options.only and (missing := HEADLINES - measured):
+        sys.exit(f"no section has measured {', '.join(sorted(missing))}; add theirs to SECTIONS")
     return 0 if all(verdicts) else 1
 
 

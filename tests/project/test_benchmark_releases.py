@@ -20,7 +20,7 @@ def releases(monkeypatch):
 def pair(releases, monkeypatch, tmp_path):
     """Compare the ratios of each release's turns. Return the exit status and the order of the runs."""
 
-    def run(old, new):
+    def run(old, new, only="^lock$"):
         ratios = {"old": iter(old), "new": iter(new)}
         order = []
 
@@ -30,7 +30,7 @@ def pair(releases, monkeypatch, tmp_path):
 
         monkeypatch.setattr(releases, "release_tree", lambda commit: tmp_path)
         monkeypatch.setattr(releases, "measure", measure)
-        monkeypatch.setattr(sys, "argv", ["releases", "--only=^lock$", f"--turns={len(old)}"])
+        monkeypatch.setattr(sys, "argv", ["releases", f"--only={only}", f"--turns={len(old)}"])
         return releases.main(), order
 
     return run
@@ -62,10 +62,21 @@ def test_headline_is_the_mean_of_its_median_throughput_ratios(releases):
     assert releases.headline_ratios(rows) == {LOCK: pytest.approx(4)}
 
 
-def test_every_headline_is_in_a_section_that_runs(releases):
-    published = json.loads(releases.publish.RESULTS.read_text())
-    rows = [row for name in releases.headline_sections() for row in published[name]["rows"]]
-    assert releases.headline_ratios(rows).keys() == releases.HEADLINES
+def test_sections_include_each_one_that_has_published_a_headline(releases):
+    published = json.loads((ROOT / "benches" / "results.json").read_text())
+    needed = {
+        name for name, result in published.items() if releases.headline_ratios(result["rows"])
+    }
+    assert "lock" in needed
+    assert needed <= set(releases.SECTIONS)
+
+
+def test_whole_run_fails_if_it_has_not_measured_a_headline(releases, pair, monkeypatch):
+    monkeypatch.setattr(releases, "SECTIONS", ["lock"])
+    with pytest.raises(SystemExit, match=r"no section has measured .*Send a job"):
+        pair([1], [1], only="")
+    monkeypatch.setattr(releases, "HEADLINES", {LOCK})
+    assert pair([1], [1], only="")[0] == 0
 
 
 def test_section_that_does_not_run_ends_the_comparison(releases, monkeypatch):
