@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from fencepost import Refused
-from fencepost._core.aio import AsyncPort, clock, token
+from fencepost._core.aio import AsyncPort, clock, run_to_end, token, wait_for_abandoned
 from fencepost._core.backoff import Backoff
 from fencepost._core.port import Cancelled, Port, run_sync
 from fencepost._core.sync import SyncPort
@@ -159,3 +159,15 @@ def test_backoff_grows_to_its_cap_and_is_spread() -> None:
     assert ceilings[-1] == 2.0
     assert backoff.delay(3, 0.0) == backoff.delay(3, 1.0) / 2
     assert backoff.delay(10**9, 0.5) <= 2.0
+
+
+async def test_closing_waits_only_for_work_whose_caller_was_cancelled():
+    proceed = asyncio.Event()
+    caller = asyncio.create_task(run_to_end(proceed.wait()))
+    await asyncio.sleep(0)
+    await wait_for_abandoned(3600)
+    caller.cancel()
+    await asyncio.wait([caller])
+    asyncio.get_running_loop().call_soon(proceed.set)
+    await wait_for_abandoned(3600)
+    assert proceed.is_set()
