@@ -14,12 +14,13 @@ from typing import Any, Literal
 from fencepost._core.layers import FUNCTION_TYPES
 from fencepost._serialization.call_keys import function_name
 
-Role = Literal["name", "code", "default", "held", "global"]
+Role = Literal["name", "code", "default", "held", "global", "repeat"]
 """What a part is to its function.
 
 A name and a code are strings. A default belongs to the outermost function. A held value is a captured
 variable, a bound argument, a callable object or an inner function's default. A global is a variable
-of the module that the code may name.
+of the module that the code, or code nested in it, may name. A repeat stands for a function that was
+listed before, and is its position among the listed functions.
 """
 
 
@@ -38,7 +39,8 @@ def _parts(function: Any, skips_state: bool, seen: list[Any]) -> Iterator[tuple[
     attributes = vars(function) if inspect.isfunction(function) else {}
     if attributes.get("uncached", ...) is attributes.get("__wrapped__"):
         function = attributes["uncached"]  # One cached function calls another.
-    if any(function is each for each in seen):
+    if positions := [position for position, each in enumerate(seen) if each is function]:
+        yield "repeat", positions[0]
         return
     seen.append(function)
     yield "name", function_name(function)
@@ -52,7 +54,7 @@ def _parts(function: Any, skips_state: bool, seen: list[Any]) -> Iterator[tuple[
         if scope.get("__name__") == "__main__" and scope.get("__loader__") is None:
             # Each page of Streamlit has this name, and no loader.
             yield "name", str(scope.get("__file__"))
-        yield from (("global", scope.get(name)) for name in code.co_names)
+        yield from (("global", scope.get(name)) for name in _names(code))
         state = _assigned(code) if skips_state else ()
         cells = zip(code.co_freevars, map(_contents, function.__closure__ or ()), strict=True)
         held = [value for name, value in cells if name not in state or callable(value)]
@@ -76,6 +78,11 @@ def _contents(cell: Any) -> Any:
     with contextlib.suppress(ValueError):  # The variable is not set yet.
         return cell.cell_contents
     return cell
+
+
+def _names(code: CodeType) -> tuple[str, ...]:
+    nested = (name for each in code.co_consts if type(each) is CodeType for name in _names(each))
+    return (*code.co_names, *nested)
 
 
 def _assigned(code: CodeType) -> set[str]:

@@ -207,6 +207,45 @@ def test_stamp_follows_the_code_of_the_key():
     assert stamp(nth(1)) == stamp(nth(1))
 
 
+KEYS = {
+    "inner lambda": "def h(x): return x[N]\nkey = lambda xs: [*map(lambda x: h(x), xs)][0]",
+    "generator": "def h(x): return x[N]\nkey = lambda xs: ':'.join(h(x) for x in xs)",
+    "memoized key": "key = cache(lambda x: x[N])",
+    "memoized helper": "h = cache(lambda x: x[N])\nkey = lambda x: h(x)",
+    "callable object": "class K:\n def __call__(self, x): return x[N]\nkey = K()",
+    "builtin method": "key = '{N}'.format",
+    "deep partial": "p = partial(int, base=1N)\ng = lambda: p()\nf = lambda: g()\nkey = lambda: f()",
+    "recursive partial": "key = partial(lambda n, x: key(x), N)",
+    "repeated function": (
+        "fs = [lambda: 'a', lambda: 'b']\n"
+        "key = (lambda f, g, h: lambda: f() + g() + h())(*fs, fs[N])"
+    ),
+}
+
+
+def stamp_of_source(source, **scope):
+    scope |= {"cache": functools.cache, "partial": functools.partial}
+    exec(source, scope)
+    return stamp_of(task_limits("t", ConcurrencyLimit(1, key=scope["key"]), None), False)
+
+
+@pytest.mark.parametrize("kind", KEYS)
+def test_stamp_follows_every_kind_of_callable(kind):
+    first, same, other = (stamp_of_source(KEYS[kind].replace("N", digit)) for digit in "001")
+    assert first == same != other
+
+
+def test_stamp_does_not_evaluate_a_callable_proxy():
+    class Proxy:
+        def __getattribute__(self, name):
+            raise RuntimeError("there is no request")
+
+        def __call__(self):
+            pass
+
+    assert stamp_of_source("key = lambda: proxy()", proxy=Proxy())
+
+
 def test_stamp_follows_the_globals_of_the_key_but_not_its_name():
     def stamp(name, shards):
         scope = {"SHARDS": shards}
