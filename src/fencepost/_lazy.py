@@ -1,13 +1,14 @@
 """Import modules on first use, so that a program pays only for the features that it uses.
 
 PyInstaller cannot follow an import by name. Also name the module in an import statement, for which
-a ``TYPE_CHECKING`` block is enough.
+a ``lazy`` one is enough.
 """
 
 import contextlib
 import importlib
 import importlib.util
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -92,9 +93,16 @@ def from_extra(extra: str) -> Iterator[None]:
         raise
 
 
+def _importing_threads() -> set[int]:
+    """Return the threads that are in ``load``, or are importing a module of fencepost in any way."""
+    locks = sys.modules["importlib._bootstrap"]._module_locks.copy()  # noqa: SLF001
+    held = (lock() for name, lock in locks.items() if name.startswith("fencepost."))
+    return {*_importing.copy().values(), *(lock.owner for lock in held if lock)} - {None}
+
+
 def _wait_for_imports() -> None:
     deadline = time.monotonic() + _FORK_WAIT
-    while set(_importing.copy().values()) - {threading.get_ident()} and time.monotonic() < deadline:
+    while _importing_threads() - {threading.get_ident()} and time.monotonic() < deadline:
         time.sleep(0.005)
 
 
