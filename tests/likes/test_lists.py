@@ -288,3 +288,29 @@ def test_first_pages_reuse_their_statement(likes, engine):
     likes.liked_by("eve", limit=1)
     first, second = (each for each in statements if "liked_at DESC" in str(each))
     assert first is second
+
+
+@only_sqlite
+def test_first_page_lists_an_item_whose_id_no_call_accepts(likes, monkeypatch):
+    """Other code may have written such a row, with an id that is too long for a key."""
+
+    def refuse(_):
+        raise Refused("too long")
+
+    likes.like(1, "ann")
+    likes.drain()
+    monkeypatch.setattr(SqlLikes, "item_key", lambda _, item: refuse(item))
+    assert likes.liked_by("ann").items == [1]
+
+
+@only_sqlite
+def test_later_page_sees_an_unlike_among_more_items_than_it_lists(likes, monkeypatch):
+    monkeypatch.setattr("fencepost.likes.engine.lists._FEW_ITEMS", 1)
+    for item in range(1, 7):
+        likes.like(item, "ann")
+        likes.drain()
+    after = likes.liked_by("ann", 2).after
+    likes.unlike(4, "ann")
+    for item in ITEMS:
+        likes.like(item, "bob")
+    assert likes.liked_by("ann", 2, after).items == [3]
