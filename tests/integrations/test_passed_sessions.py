@@ -152,7 +152,7 @@ def test_notes_do_not_keep_their_callers_alive(cache, sessions):
 
 @pytest.mark.parametrize("has_written", [True, False])
 def test_only_a_writer_keeps_any_number_of_notes(cache, sessions, monkeypatch, has_written):
-    monkeypatch.setattr(module, "MAX_BEFORE_A_WRITE", 2)
+    monkeypatch.setattr(module, "MAX_NOTES_FOR_READERS", 2)
     Context().run(sessions().execute, CHANGE if has_written else text("SELECT 1"))
     cache.invalidate(*range(5))
     adapter.trim_notes()

@@ -30,16 +30,16 @@ class Runner:
         request: The number of the first task that has called AnyIO's threads, among itself and the
             tasks that it descends from, or 0. All parts of a FastAPI request have the same.
         recent: The last SQLAlchemy transactions that it has used.
-        checks: The watches of its open blocks that check their reads.
+        read_watches: The watches of its open blocks that check their reads.
     """
 
-    __slots__ = ("__weakref__", "checks", "number", "recent", "request")
+    __slots__ = ("__weakref__", "number", "read_watches", "recent", "request")
 
     def __init__(self) -> None:
         self.number = next(_numbers)
         self.request = _request.get()
         self.recent: deque[weakref.ref[Any]] = deque(maxlen=_MAX_RECENT)
-        self.checks: set[weakref.ref[Any]] = set()
+        self.read_watches: set[weakref.ref[Any]] = set()
 
 
 _of_task: Final = weakref.WeakKeyDictionary[asyncio.Task[Any], Runner]()

@@ -16,7 +16,7 @@ from fencepost._core.aio import running_loop
 from fencepost._core.forks import PerProcess
 from fencepost._transactions.base import Transaction, tick
 
-MAX_BEFORE_A_WRITE: Final = 100_000
+MAX_NOTES_FOR_READERS: Final = 100_000
 """The notes that are kept for a transaction that has only read. It may never end."""
 _TRIM_EVERY: Final = 256
 
@@ -29,6 +29,13 @@ class Note(NamedTuple):
     work: Callable[[Transaction, Any], None]
 
 
+class UnclaimedSince(NamedTuple):
+    """The ``tick()`` after which the notes of threads, and those of coroutines, concern a transaction."""
+
+    for_threads: float
+    for_coroutines: float
+
+
 class Notes(PerProcess):
     """The notes of threads and those of coroutines, each with the oldest first.
 
@@ -36,7 +43,7 @@ class Notes(PerProcess):
     A coroutine's note therefore also concerns the transactions that threads still seem to use.
 
     Attributes:
-        latest: The ``tick()`` of the last note, or 0 if no transaction can still have one.
+        latest: The ``tick()`` of the last note, or 0 if there are no notes and no open transactions.
     """
 
     __slots__ = ("_count", "_kinds", "_lock", "latest")
@@ -57,22 +64,22 @@ class Notes(PerProcess):
                 self._count += 1
         return self._count > _TRIM_EVERY
 
-    def since(self, starts: tuple[float, float]) -> list[Note]:
-        """Return the notes of threads after the first ``tick()``, and of coroutines after the second."""
+    def since(self, starts: UnclaimedSince) -> list[Note]:
+        """Return the notes that were left while a transaction was unclaimed."""
         found: list[Note] = []
         with self._lock:
             for notes, start in zip(self._kinds, starts, strict=True):
                 found += takewhile(lambda note: note.tick > start, reversed(notes.values()))  # noqa: B023
         return found
 
-    def trim(self, needs: Iterable[tuple[Transaction, tuple[float, float]]]) -> None:
+    def trim(self, needs: Iterable[tuple[Transaction, UnclaimedSince]]) -> None:
         """Delete the notes that ``since()`` would return for none of the open transactions."""
         with self._lock:
             self._count, now, needs = 0, tick(), [*needs]
             for kind, notes in enumerate(self._kinds):
-                is_full = len(notes) > MAX_BEFORE_A_WRITE
+                is_full = len(notes) > MAX_NOTES_FOR_READERS
                 starts = (at[kind] for each, at in needs if not is_full or each.may_change_rows)
-                oldest, kept = min(starts, default=now), MAX_BEFORE_A_WRITE if is_full else 0
+                oldest, kept = min(starts, default=now), MAX_NOTES_FOR_READERS if is_full else 0
                 while len(notes) > kept and next(iter(notes.values())).tick < oldest:
                     notes.popitem(last=False)
             if not needs and not any(self._kinds):  # An open transaction may have copies.

@@ -127,7 +127,7 @@ class Holds:
         client = self._client
         if not (isinstance(client.port, AsyncPort) or client.closed):
             run_sync(self._finish(client.port))
-        elif client.closed or not transactions.run_on(
+        elif client.closed or not transactions.run_on_loop(
             running_loop() or self._loop, lambda: self._finish(client.port)
         ):
             with self._logging_failure(), client._health.temporary_port() as io:

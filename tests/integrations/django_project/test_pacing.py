@@ -54,7 +54,7 @@ def test_request_saves_after_its_rollback(pending):
 
 @on_sqlite
 def test_control_save_in_the_transaction(monkeypatch):
-    monkeypatch.setattr(atomic, "of_caller", lambda _: [])
+    monkeypatch.setattr(atomic, "of_context", lambda _: [])
     writer = new_writer()
     with failing_request():
         writer.set("key", "value")

@@ -152,7 +152,7 @@ def test_interruption_after_a_rollback_skips_no_other_work(monkeypatch):
 
 @on_sqlite
 def test_control_that_ignores_the_transaction(notes, monkeypatch):
-    monkeypatch.setattr(Watch, "stop", lambda watch: setattr(watch, "has_sent", True) or [])
+    monkeypatch.setattr(Watch, "stop", lambda watch: setattr(watch, "has_sent_write", True) or [])
     with failing_request():
         notes.through("undone")
     assert notes.cached() == "undone"

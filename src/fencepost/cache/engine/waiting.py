@@ -35,7 +35,7 @@ from fencepost._core.iterables import grouped
 from fencepost._core.outage import deferrable
 from fencepost._core.port import Port, run_sync
 from fencepost._core.runners import runner
-from fencepost._transactions import Step, Transaction, leave_notes, of_context, run_on
+from fencepost._transactions import Step, Transaction, leave_notes, of_context, run_on_loop
 from fencepost._transactions.base import tick
 from fencepost._transactions.notes import notes
 from fencepost.cache.engine.base import CacheBase, Clear, Tag, Target, Targets, keys_in, tags_in
@@ -68,7 +68,7 @@ def after(
         transaction.attached(_Waiting).add(_original(cache), entries, hard, steps, caller)
 
 
-def after_passed(
+def after_unclaimed(
     own: Sequence[Transaction], cache: Removals[Any], entries: Targets, *, hard: bool
 ) -> None:
     """Invalidate entries at the end of each unclaimed transaction that writes, other than ``own``.
@@ -84,7 +84,7 @@ def after_passed(
     def add(transaction: Transaction, key: tuple[object, Target, bool, int]) -> None:
         is_foreign = request and transaction.is_of_another_request(request)
         if not (is_foreign or weakref.ref(transaction) in skipped):
-            transaction.attached(_IfPassed).add(cache, {key[1]: None}, hard, [], caller)
+            transaction.attached(_IfWritten).add(cache, {key[1]: None}, hard, [], caller)
 
     _with_notes.add(cache)
     # The repeat of a tag or a clear spares only its callers' values, so each caller needs a note.
@@ -105,7 +105,7 @@ def spare(cache: Removals[Any], tokens: Mapping[str, str]) -> None:
     used = [each for each in map(call, runner().recent.copy()) if each and each.is_open]
     for transaction in dict.fromkeys(own + used):
         transaction.apply_notes()
-        for kind in _Waiting, _IfPassed:
+        for kind in _Waiting, _IfWritten:
             waiting = transaction.attached(kind)
             waiting.spare(
                 cache, tokens, transaction.has_written, None if transaction in own else caller
@@ -114,7 +114,7 @@ def spare(cache: Removals[Any], tokens: Mapping[str, str]) -> None:
 
     def keep(transaction: Transaction, key: tuple[object, str]) -> None:
         if weakref.ref(transaction) not in skipped:
-            transaction.attached(_IfPassed).spare(cache, {key[1]: tokens[key[1]]}, True, caller)
+            transaction.attached(_IfWritten).spare(cache, {key[1]: tokens[key[1]]}, True, caller)
 
     if notes.latest and cache in _with_notes:
         leave_notes([(cache, key) for key in tokens], keep)
@@ -200,7 +200,7 @@ class _Waiting:
     def _end(self) -> None:
         for cache, sets in self._sets.items():
             own = self._by_cache[cache]
-            own.spares_in_groups = not self._transaction.may_be_undone
+            own.spares_in_groups = not self._transaction.outcome_is_guessed
             for key, (token, step) in sets.items():
                 if not (own.spares_in_groups or key in own.entries):
                     continue
@@ -214,11 +214,11 @@ class _Waiting:
         group = [*self._by_cache.values()]
         # A task may have closed its own client, and the event loop of the writes may have ended.
         has_closed = any(each.cache._client.closed for each in group)
-        if has_closed or not run_on(running_loop() or self._loop, lambda: send_async(group)):
+        if has_closed or not run_on_loop(running_loop() or self._loop, lambda: send_async(group)):
             send(group)
 
 
-class _IfPassed(_Waiting):
+class _IfWritten(_Waiting):
     """The invalidations that may belong to a transaction, or to another request."""
 
     def spare(

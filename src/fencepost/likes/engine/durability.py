@@ -96,7 +96,7 @@ class DefaultDurability:
                 waiting.after_end(save)
             elif not waits.is_async:
                 run_sync(flush())
-            elif not transactions.run_on(loop, flush) and loop and loop is running_loop():
+            elif not transactions.run_on_loop(loop, flush) and loop and loop is running_loop():
                 waits.spawn(flush())  # A sync transaction has ended on the event loop.
 
         save()
@@ -130,7 +130,7 @@ class DefaultDurability:
 
 def _may_block(transaction: Any) -> bool:
     """Return whether a transaction may hold a lock. On SQLite, one that has only read does too."""
-    return transaction.holds_work or _on_sqlite(transaction)
+    return transaction.may_block_others or _on_sqlite(transaction)
 
 
 def _on_sqlite(transaction: Any) -> bool:

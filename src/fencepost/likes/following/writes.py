@@ -417,7 +417,7 @@ def _examine(context: Any, sql: str) -> None:
     if _is_fenceposts(connection):
         return
     if _is_savepoint(sql):
-        ledger_of(connection).savepoints.note_statement(context.statement)
+        ledger_of(connection).savepoints.record_statement(context.statement)
     # A statement can run in several batches.
     elif "post_exec" not in vars(context) and (followers := followers_of(sql)):
         found = writes_in(context)

@@ -272,7 +272,7 @@ def test_warning_names_the_table_and_its_advice_fills_the_cache(database, reader
 def test_warning_about_a_transaction_from_before_the_import(database, cache, caplog):
     get_or_set._warned.clear()
     with transaction.atomic():
-        atomic.recorded(connection).began = UNKNOWN
+        atomic.get_or_begin(connection).began = UNKNOWN
         cache.get_or_set("k", count)
     assert "to INSTALLED_APPS" in caplog.text
 

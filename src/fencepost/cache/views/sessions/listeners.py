@@ -48,7 +48,7 @@ def _observe(load: observers.LoadObserver, context: Any, sent: str) -> None:
     connection = context.root_connection
     if (transaction := transactions.of_connection(connection)) is None:
         return
-    if transaction.is_unseen and _QUERY.match(getattr(context, "statement", sent)):
+    if transaction.predates_listeners and _QUERY.match(getattr(context, "statement", sent)):
         _ask_database(connection, transaction)
     load.queried(connection, transaction)
     for session in transaction.sessions:
@@ -56,7 +56,7 @@ def _observe(load: observers.LoadObserver, context: Any, sent: str) -> None:
 
 
 def _ask_database(connection: Connection, transaction: OfConnection) -> None:
-    transaction.is_unseen = False
+    transaction.predates_listeners = False
     if (age := age_if_read_only(connection)) is not None:
         transaction.began = clock() - age
         transaction.changed = False

@@ -188,8 +188,8 @@ def explain(transactions: Sequence[OfConnection], session: Session | None = None
     if session is not None:
         with contextlib.suppress(RuntimeError):  # Another thread is changing the session.
             names += _unflushed(session)
-        is_marked = (own := current(session)) is not None and own.is_marked
-        if is_marked and not any(each.first_write for each in transactions):
+        is_declared_writer = (own := current(session)) is not None and own.is_declared_writer
+        if is_declared_writer and not any(each.first_write for each in transactions):
             names.append("a call of invalidate_on_commit()")
     advice = uncommitted.READ_FIRST
     for transaction in transactions:

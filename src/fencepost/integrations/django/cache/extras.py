@@ -147,7 +147,7 @@ class ExtraMethods(CacheBase):
         self, io: Port, *, names: Iterable[str] = (), globs: Mapping[str, int | None] | None = None
     ) -> None:
         """Until the caller's transaction ends, other requests can still load the old rows."""
-        for transaction in atomic.of_caller(io):
+        for transaction in atomic.of_context(io):
             by_server = transaction.attached(_deleted_by_server)
             if self._io not in by_server:  # One call revokes all the names.
                 by_server[self._io] = _Deleted({}, {}, io.token())
@@ -157,7 +157,7 @@ class ExtraMethods(CacheBase):
 
     def _owners(self, io: Port) -> str:
         """Return the tokens of the caller's transactions, whose ends leave what it sets."""
-        by_server = (each.attached(_deleted_by_server) for each in atomic.of_caller(io))
+        by_server = (each.attached(_deleted_by_server) for each in atomic.of_context(io))
         return " ".join(deleted.token for each in by_server for deleted in each.values())
 
     def _revoke_loads(self, deleted: _Deleted) -> None:

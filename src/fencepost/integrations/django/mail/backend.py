@@ -73,7 +73,7 @@ class QueuedBackend(BaseEmailBackend):
         if self._has_own_options:
             return _at_commit(partial(self._send_here, outgoing))
         outbox = project_settings().get("OUTBOX")
-        if any(each.connection.alias == outbox for each in atomic.awaited()):
+        if any(each.connection.alias == outbox for each in atomic.deferring_tasks()):
             return self._enqueue(outgoing)
         # An earlier enqueue() would lose the mail if Redis failed just before the commit.
         return _at_commit(partial(self._enqueue, outgoing))
@@ -144,7 +144,7 @@ def _warn(reason: str) -> None:
 
 def _at_commit(send: Callable[[], int]) -> int:
     """Call ``send`` now, or after the last of this thread's transactions has committed."""
-    if not (steps := [transaction.step() for transaction in atomic.awaited()]):
+    if not (steps := [transaction.step() for transaction in atomic.deferring_tasks()]):
         return send()
 
     def send_if_committed() -> None:
