@@ -57,7 +57,9 @@ def page(
     """
     rows: list[Like] = []
     unique = tables.keys.read(connection).unique
-    id_column, at, timed, untimed = _page_queries(tables, id_column, unique=unique)
+    id_column, at, timed, untimed = _page_queries(
+        tables, id_column, unique=unique, has_kind=kind is not None
+    )
     parameters = _parameters(tables, [(owner, limit, kind)])
     nullable = tables.liked_at is not None and tables.liked_at.nullable
     unit = tables.liked_at_unit
@@ -76,9 +78,11 @@ def page(
 
 
 @functools.lru_cache(maxsize=64)
-def _page_queries(tables: LikeTables, id_column: Any, *, unique: bool) -> tuple[Any, Any, Any, Any]:
+def _page_queries(
+    tables: LikeTables, id_column: Any, *, unique: bool, has_kind: bool
+) -> tuple[Any, Any, Any, Any]:
     """Return a list's id and time columns, and its queries for rows with and without a time."""
-    where = _of_list(tables, 0, of_user=id_column is tables.like_item)
+    where = _of_list(tables, 0, of_user=id_column is tables.like_item, has_kind=has_kind)
     id_column, at, where = _entries(tables, id_column, where, unique=unique)
     limit = sa.bindparam("fencepost_limit_0", type_=sa.Integer())
     timed = None if at is None else _timed(id_column, at, where).limit(limit)
@@ -189,11 +193,13 @@ def _newest_first(rows: Any) -> Any:
     return sa.select(rows).order_by(*order, user.desc())
 
 
-def _of_list(tables: LikeTables, number: int, *, of_user: bool = False) -> sa.ColumnElement[bool]:
+def _of_list(
+    tables: LikeTables, number: int, *, of_user: bool = False, has_kind: bool = True
+) -> sa.ColumnElement[bool]:
     column = tables.like_user if of_user else tables.like_item
     ids = tables.user_ids if of_user else tables.item_ids
     where = equals_parameter(tables.dialect, column, f"fencepost_owner_{number}", ids.kind)
-    if (kinds := tables.kinds) is not None:
+    if has_kind and (kinds := tables.kinds) is not None:
         where &= kinds.listing(sa.bindparam(f"fencepost_kind_{number}", type_=kinds.column.type))
     return where
 
