@@ -64,7 +64,7 @@ def move_dead_letters(client):
     source = fill_hash(client, "letter")
     journal = WriteJournal(SimpleNamespace(ctx=SimpleNamespace(prefix=client.namespace)))
     run_sync(journal._move_dead_letters(client.port, source, 1))
-    return client.command("HLEN", journal.keys(0).dead_letters)
+    return client.command("HLEN", journal.keys_of(0).dead_letters)
 
 
 def list_jobs(client):

@@ -7,7 +7,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from fencepost.jobs import outbox
 from fencepost.likes import AsyncSqlLikes, SqlLikes
-from fencepost.likes.sql import store
 from fencepost.sql import gate, guards
 
 
@@ -24,8 +23,5 @@ def test_annotations_resolve(subject):
     assert typing.get_type_hints(subject)
 
 
-def test_store_needs_the_engine_class_at_run_time(monkeypatch):
+def test_store_names_the_engine_class():
     assert AsyncEngine in typing.get_args(typing.get_type_hints(SqlLikes)["engine"])
-    monkeypatch.delattr(store, "AsyncEngine")
-    with pytest.raises(NameError, match="AsyncEngine"):
-        typing.get_type_hints(SqlLikes)

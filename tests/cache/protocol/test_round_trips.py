@@ -61,8 +61,10 @@ async def test_clear_of_a_function_with_one_key_takes_one_round_trip(api, trips,
 
 
 @both_apis
-async def test_clear_scans_in_large_steps_and_removes_in_small_ones(api, trips):
+async def test_clear_removes_in_small_batches(api, trips):
     await api.set_many(dict.fromkeys(range(1200), 1))
     trips.clear()
     await api.clear()
-    assert [len(trip) for trip in trips if "invalidate" in trip] == [500, 500, 200]
+    sizes = [len(trip) for trip in trips if "invalidate" in trip]
+    assert sum(sizes) == 1200
+    assert max(sizes) <= 500  # Other tests' keys decide where a step of the scan ends.
