@@ -100,11 +100,12 @@ def _importing_threads() -> set[int]:
     return {*_importing.copy().values(), *(lock.owner for lock in held if lock)} - {None}
 
 
-def _wait_for_imports() -> None:
+def wait_for_imports() -> None:
+    """Wait before a fork, because the child could not finish another thread's import."""
     deadline = time.monotonic() + _FORK_WAIT
     while _importing_threads() - {threading.get_ident()} and time.monotonic() < deadline:
         time.sleep(0.005)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_wait_for_imports, after_in_child=_importing.clear)
+    os.register_at_fork(before=wait_for_imports, after_in_child=_importing.clear)

@@ -18,6 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, Self
 
+from fencepost import _lazy
 from fencepost._core import platforms, uwsgi
 from fencepost.errors import Refused
 from fencepost.observe import log
@@ -174,4 +175,5 @@ def repatched[T](local: T) -> T:
 
 
 after_fork(_postponed.clear)
-platforms.register_at_fork(after_in_child=_run_callbacks)
+# The latest hook runs first. The wait must precede logging's hook, whose lock an import may need.
+platforms.register_at_fork(before=_lazy.wait_for_imports, after_in_child=_run_callbacks)
