@@ -97,16 +97,16 @@ def test_failed_commit_ends_the_transaction_on_a_server():
 @on_postgres
 @pytest.mark.parametrize("is_atomic", [True, False], ids=["atomic", "manual"])
 @pytest.mark.parametrize("fails", [True, False], ids=["failed", "control"])
-def test_commit_after_a_failed_statement_is_a_rollback(is_atomic, fails):
+def test_work_that_reports_a_failed_statement_runs_at_the_commit(is_atomic, fails):
     ran = []
     transaction.set_autocommit(is_atomic)
     with transaction.atomic() if is_atomic else contextlib.nullcontext():
         insert()
-        of_connection(connection).after_commit(lambda: ran.append(1))
         with contextlib.suppress(IntegrityError):
             insert(1 if fails else 2)
+        of_connection(connection).after_commit(lambda: ran.append(1))
     transaction.commit()
-    assert bool(ran) == bool(rows()) == (not fails)
+    assert (ran, bool(rows())) == ([1], not fails)
 
 
 @on_every_database
