@@ -1,4 +1,4 @@
-"""Lists what determines a function's behaviour, in the same way in every process.
+"""Lists what determines a function's behaviour.
 
 The digest of a cached function and the stamp of a job's limits are both made from that list.
 """
