@@ -10,6 +10,7 @@ from sqlalchemy.dialects import mysql
 from fencepost import OutcomeUnknown, Refused, Unavailable, UnknownItem
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.sql.mapping import ids as lookup
+from fencepost.likes.sql.reading import lists
 from fencepost.likes.store import Change, ItemBatch, ShardId
 from fencepost.sql import dialects, transactions
 from fencepost.sql.types import exact_string
@@ -131,6 +132,7 @@ def test_control_plain_comparison_confuses_two_users(engine, monkeypatch):
     assert not store.snapshot(SHARD, 1, "ANN", 0).liked
     assert not store.liked_by("ANN", 10, None).rows
     monkeypatch.setattr(lookup, "_is_collated", lambda *_: False)
+    lists._page_queries.cache_clear()
     assert store.liked_by("ANN", 10, None).rows
 
 
