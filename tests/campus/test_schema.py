@@ -125,7 +125,11 @@ async def record_statements(api):
     for path in ("/seats/ada", "/reminders/ada", ""):
         (await api.delete(url + path)).raise_for_status()
     event.remove(campus(api).engine, "before_cursor_execute", record)
-    return {sql: parameters for sql, parameters in statements.items() if "fencepost_" not in sql}
+    return {
+        sql: parameters
+        for sql, parameters in statements.items()
+        if "fencepost_" not in sql.replace("%(fencepost_", "")  # Those are parameters, not tables.
+    }
 
 
 def unindexed(connection, sql, parameters):
