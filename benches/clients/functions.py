@@ -33,7 +33,7 @@ def slow_user(id: int) -> dict:
 
 
 def _set_up_django() -> None:
-    """Give each call a language and a time zone to look up."""
+    """Give each call a language and a time zone to look up. The other libraries ignore both."""
     import django
     from django.conf import settings
     from django.utils import timezone, translation
@@ -45,8 +45,6 @@ def _set_up_django() -> None:
 
 
 def _rounds(decorate: Callable[..., Any], url: str, workload: str) -> RunRound:
-    if workload == "django":
-        _set_up_django()
     function, rest = (page, (1, 20)) if workload == "invalidate_page" else (user, ())
     cached = decorate(slow_user if workload.endswith("%") else function)
     assert cached(0, *rest) == cached(0, *rest) == VALUE
@@ -92,6 +90,8 @@ def _rounds(decorate: Callable[..., Any], url: str, workload: str) -> RunRound:
 async def fencepost(url: str, workload: str) -> AsyncIterator[RunRound]:
     from fencepost import Client
 
+    if workload == "django":
+        _set_up_django()
     with Client.from_url(url) as client:
         yield await asyncio.to_thread(
             _rounds, client.cache("users", ttl=TTL).cached(), url, workload
