@@ -53,6 +53,31 @@ def test_leaving_autocommit_again_continues_the_transaction(cache, begun_by, com
     assert cache.get_or_set("rows", rows) == rows() == ([1] if commits else [])
 
 
+@on_every_database
+@pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK", "SELECT 1"])
+def test_text_ends_a_transaction_without_autocommit(statement):
+    transaction.set_autocommit(False)
+    insert(1)
+    sent = []
+    of_connection(connection).after_commit(lambda: sent.append(1))
+    execute(statement)
+    insert(2)
+    of_connection(connection).after_commit(lambda: sent.append(2))
+    transaction.commit() if statement == "ROLLBACK" else transaction.rollback()
+    assert sent == rows() == {"COMMIT": [1], "ROLLBACK": [2], "SELECT 1": []}[statement]
+
+
+@on_every_database
+def test_ddl_ends_a_transaction_without_autocommit_only_in_mysql():
+    transaction.set_autocommit(False)
+    insert()
+    sent = []
+    of_connection(connection).after_commit(lambda: sent.append(1))
+    execute("DROP TABLE IF EXISTS absent")
+    transaction.rollback()
+    assert sent == rows() == ([1] if connection.vendor == "mysql" else [])
+
+
 @on_postgres
 def test_refused_return_to_autocommit_continues_the_transaction(cache):
     transaction.set_autocommit(False)
