@@ -16,15 +16,8 @@ from fencepost._core.background import BackgroundThread
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration
 from fencepost._libraries.django import connections
-from fencepost.election import protocol
-from fencepost.election.base import (
-    AsyncCandidate,
-    Callbacks,
-    CandidateBase,
-    ElectionBase,
-    SyncCandidate,
-    coroutine_error,
-)
+from fencepost.election import base, protocol
+from fencepost.election.base import AsyncCandidate, ElectionBase, SyncCandidate
 from fencepost.election.leader import Leader
 from fencepost.election.term import AsyncTerm, Term, TermBase
 from fencepost.errors import LockTimeout, Refused
@@ -42,7 +35,7 @@ class _Lead[TermT: TermBase[Any]]:
         self._elected = False
 
     async def _campaign(
-        self, candidate: CandidateBase[TermT], waiter_class: type[AsyncWaiter | SyncWaiter]
+        self, candidate: base.CandidateBase[TermT], waiter_class: type[AsyncWaiter | SyncWaiter]
     ) -> TermT:
         election = self._election
         if self._elected:
@@ -150,7 +143,7 @@ class AsyncElection(ElectionBase[AsyncTerm]):
         Raises:
             Unavailable: The client is closed, or the server rejects its credentials.
         """
-        candidate = AsyncCandidate(self, Callbacks(work, started, stopped, new_leader))
+        candidate = AsyncCandidate(self, base.Callbacks(work, started, stopped, new_leader))
         with self._logging_exit(), self._waiter(AsyncWaiter) as waiter, closing(candidate):
             await protocol.run(self._client.port, candidate, waiter, self.options.retry)
 
@@ -252,10 +245,10 @@ class Election(ElectionBase[Term]):
         Raises:
             Unavailable: The client is closed, or the server rejects its credentials.
         """
-        callbacks = Callbacks(work, started, stopped, new_leader)
+        callbacks = base.Callbacks(work, started, stopped, new_leader)
         for callback in callbacks:
             if inspect.iscoroutinefunction(callback):
-                raise coroutine_error(callback)
+                raise base.coroutine_error(callback)
         candidate = SyncCandidate(self, callbacks)
         with self._logging_exit(), self._waiter(SyncWaiter) as waiter, closing(candidate):
             run_sync(protocol.run(self._client.port, candidate, waiter, self.options.retry))
