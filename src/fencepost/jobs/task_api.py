@@ -1,8 +1,6 @@
 """The sync and async task objects that ``@queue.job()``, ``cron()`` and ``every()`` return."""
 
-from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
-from typing import Any, Protocol, overload
 
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
@@ -68,17 +66,6 @@ class AsyncTiming[**P, R](Timing[P, R]):
         """
         [(verdict, id)] = await self.task._binding.enqueue([self._new(args, kwargs)])
         return AsyncJobHandle(self.task._binding, id, verdict, self.task)
-
-
-class AsyncDecorator(Protocol):
-    """Turns a function into a task of an async client, and keeps its signature."""
-
-    @overload
-    def __call__[**P, R](
-        self, function: Callable[P, Coroutine[Any, Any, R]], /
-    ) -> AsyncTask[P, R]: ...
-    @overload
-    def __call__[**P, R](self, function: Callable[P, R], /) -> AsyncTask[P, R]: ...
 
 
 class SyncTask[**P, R](Task[P, R]):
@@ -157,17 +144,6 @@ class SyncTiming[**P, R](Timing[P, R]):
         return JobHandle(self.task._binding, id, verdict, self.task)
 
 
-class Decorator(Protocol):
-    """Turns a function into a task of a sync client, and keeps its signature."""
-
-    @overload
-    def __call__[**P, R](
-        self, function: Callable[P, Coroutine[Any, Any, R]], /
-    ) -> SyncTask[P, R]: ...
-    @overload
-    def __call__[**P, R](self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
-
-
 class _Recurring:
     schedule: Schedule
     """The task's schedule."""
@@ -186,27 +162,5 @@ class AsyncCronTask[**P, R](_Recurring, AsyncTask[P, R]):
     """A scheduled task of an async client. It can also be sent like any other task."""
 
 
-class AsyncCronDecorator(Protocol):
-    """Turns a function into a scheduled task of an async client, and keeps its signature."""
-
-    @overload
-    def __call__[**P, R](
-        self, function: Callable[P, Coroutine[Any, Any, R]], /
-    ) -> AsyncCronTask[P, R]: ...
-    @overload
-    def __call__[**P, R](self, function: Callable[P, R], /) -> AsyncCronTask[P, R]: ...
-
-
 class CronTask[**P, R](_Recurring, SyncTask[P, R]):
     """A scheduled task of a sync client. It can also be sent like any other task."""
-
-
-class CronDecorator(Protocol):
-    """Turns a function into a scheduled task of a sync client, and keeps its signature."""
-
-    @overload
-    def __call__[**P, R](
-        self, function: Callable[P, Coroutine[Any, Any, R]], /
-    ) -> CronTask[P, R]: ...
-    @overload
-    def __call__[**P, R](self, function: Callable[P, R], /) -> CronTask[P, R]: ...
