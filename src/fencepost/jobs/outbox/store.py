@@ -28,6 +28,9 @@ from fencepost.sql.dialects import is_mysql
 from fencepost.sql.failures import is_locked
 from fencepost.sql.transactions import autocommit, autocommit_async, transact, transact_async
 
+_Change = sa.Delete | sa.Update
+_Filter = sa.ColumnElement[bool]
+
 _LOCK_WAIT_MS: Final = 100
 """The wait where locked rows cannot be skipped. It lets a relay pass between short transactions."""
 _MARK: Final = sa.update(outbox).values(task=DELIVERED + sa.func.substr(outbox.c.task, 1, 200))
@@ -46,10 +49,8 @@ def take(connection: sa.Connection, namespace: str, queue: str) -> list[Row]:
     return rows
 
 
-def _change_unlocked(
-    connection: sa.Connection, rows: Sequence[Row], change: sa.Delete | sa.Update
-) -> set[int]:
-    """Mark or delete the rows that no other transaction has locked, and return their numbers."""
+def _change_unlocked(connection: sa.Connection, rows: Sequence[Row], change: _Change) -> list[Row]:
+    """Mark or delete the rows that no other transaction has locked, and return the others."""
     numbers = [row.number for row in rows]
     # The row number alone is not enough, because a table may reuse numbers after a restore.
     identity = sa.tuple_(outbox.c.number, outbox.c.at_ms, outbox.c.id)
@@ -59,15 +60,13 @@ def _change_unlocked(
     )
     if connection.dialect.name == "sqlite":
         _change_on_sqlite(connection, matches, change)
-        return set(numbers)
-    if is_mysql(connection.dialect):
-        return _change_on_mysql(connection, matches, change)
-    return _change_on_postgres(connection, matches, change)
+        return []
+    apply = _change_on_mysql if is_mysql(connection.dialect) else _change_on_postgres
+    changed = apply(connection, matches, change)
+    return [row for row in rows if row.number not in changed]
 
 
-def _change_on_sqlite(
-    connection: sa.Connection, matches: sa.ColumnElement[bool], change: sa.Delete | sa.Update
-) -> None:
+def _change_on_sqlite(connection: sa.Connection, matches: _Filter, change: _Change) -> None:
     # The statement runs outside the caller's read transaction. With a separate COMMIT, a relay that
     # stalled before it would keep the application from writing to the whole database.
     execute = connection.exec_driver_sql
@@ -82,9 +81,7 @@ def _change_on_sqlite(
             execute("BEGIN")
 
 
-def _change_on_postgres(
-    connection: sa.Connection, matches: sa.ColumnElement[bool], change: sa.Delete | sa.Update
-) -> set[int]:
+def _change_on_postgres(connection: sa.Connection, matches: _Filter, change: _Change) -> set[int]:
     may_lock = connection.scalar(
         sa.select(
             sa.func.has_table_privilege(_table_name(connection), "UPDATE"),
@@ -97,9 +94,7 @@ def _change_on_postgres(
     return set(connection.scalars(change.where(matches).returning(outbox.c.number)))
 
 
-def _change_on_mysql(
-    connection: sa.Connection, matches: sa.ColumnElement[bool], change: sa.Delete | sa.Update
-) -> set[int]:
+def _change_on_mysql(connection: sa.Connection, matches: _Filter, change: _Change) -> set[int]:
     query, dialect = sa.select(outbox.c.number).where(matches), connection.dialect
     skips_since = (10, 6) if getattr(dialect, "is_mariadb", False) else (8,)
     if (dialect.server_version_info or ()) >= skips_since:
@@ -138,19 +133,9 @@ def _read_delivered(connection: sa.Connection, limit: int, after: int) -> list[R
     return [Row(**row) for row in connection.execute(query).mappings()]
 
 
-def _mark(connection: sa.Connection, rows: Sequence[Row]) -> list[Row]:
-    marked = _change_unlocked(connection, rows, _MARK)
-    return [row for row in rows if row.number not in marked]
-
-
 def _find(connection: sa.Connection, queue: str, id: str) -> list[Row]:
     query = _ROWS.where(outbox.c.queue == queue, outbox.c.id == id)
     return [Row(**row) for row in connection.execute(query).mappings()]
-
-
-def _delete(connection: sa.Connection, rows: Sequence[Row]) -> list[Row]:
-    deleted = _change_unlocked(connection, rows, sa.delete(outbox))
-    return [row for row in rows if row.number not in deleted]
 
 
 def _deletes_in_transaction(engine: sa.Engine | AsyncEngine) -> bool:
@@ -201,32 +186,29 @@ class SyncStore:
 
     def read(self, limit: int, excluded: Sequence[Route], after: int) -> list[Row]:
         """Return the oldest rows beyond the number ``after``, except those of the excluded routes."""
-        return self._transact(lambda db: _read(db, limit, excluded, after), write=False)
+        return _run(self._engine, lambda db: _read(db, limit, excluded, after), write=False)
 
     def read_delivered(self, limit: int, after: int) -> list[Row]:
         """Return the oldest rows beyond the number ``after`` that await their confirmation."""
-        return self._transact(lambda db: _read_delivered(db, limit, after), write=False)
+        return _run(self._engine, lambda db: _read_delivered(db, limit, after), write=False)
 
     def mark(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Mark rows as delivered, and return those that another transaction may have locked."""
-        write = _deletes_in_transaction(self._engine)
-        with _unless_locked():
-            rows = self._transact(lambda db: _mark(db, rows), write=write)
-        return rows
+        return self._change(rows, _MARK)
 
     def find(self, queue: str, id: str) -> list[Row]:
         """Return the rows of one job id."""
-        return self._transact(lambda db: _find(db, queue, id), write=False)
+        return _run(self._engine, lambda db: _find(db, queue, id), write=False)
 
     def delete(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Delete rows, and return those that another transaction may have locked."""
+        return self._change(rows, sa.delete(outbox))
+
+    def _change(self, rows: Sequence[Row], change: _Change) -> Sequence[Row]:
         write = _deletes_in_transaction(self._engine)
         with _unless_locked():
-            rows = self._transact(lambda db: _delete(db, rows), write=write)
+            rows = _run(self._engine, lambda db: _change_unlocked(db, rows, change), write=write)
         return rows
-
-    def _transact[T](self, work: Callable[[sa.Connection], T], *, write: bool) -> T:
-        return _run(self._engine, work, write=write)
 
 
 class AsyncStore:
@@ -245,10 +227,7 @@ class AsyncStore:
 
     async def mark(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Mark rows as delivered, and return those that another transaction may have locked."""
-        write = _deletes_in_transaction(self._engine)
-        with _unless_locked():
-            rows = await self._transact(lambda db: _mark(db, rows), write=write)
-        return rows
+        return await self._change(rows, _MARK)
 
     async def find(self, queue: str, id: str) -> list[Row]:
         """Return the rows of one job id."""
@@ -256,9 +235,12 @@ class AsyncStore:
 
     async def delete(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Delete rows, and return those that another transaction may have locked."""
+        return await self._change(rows, sa.delete(outbox))
+
+    async def _change(self, rows: Sequence[Row], change: _Change) -> Sequence[Row]:
         write = _deletes_in_transaction(self._engine)
         with _unless_locked():
-            rows = await self._transact(lambda db: _delete(db, rows), write=write)
+            rows = await self._transact(lambda db: _change_unlocked(db, rows, change), write=write)
         return rows
 
     async def _transact[T](self, work: Callable[[sa.Connection], T], *, write: bool) -> T:
