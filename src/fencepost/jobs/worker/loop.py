@@ -78,7 +78,7 @@ class WorkerLoop:
         self._grace = grace
         self.burst = burst
         self.reporter = Reporter(queue.binding)
-        self.attempts = Attempts(self, queue.binding, queue.tasks, executor, self.reporter)
+        self.attempts = Attempts(self, queue, executor)
         self.last_reply = -math.inf
         self.stop_requested = False
         self._stop_deadline = math.inf
@@ -151,7 +151,7 @@ class WorkerLoop:
         stack.callback(self._connections.unlisten, self.wake)
         if self._shared:
             stack.callback(self._shared.withdraw, self)
-        self._renewer = Renewer(self._queue, self._identity, self.attempts, self._connections)
+        self._renewer = Renewer(self._identity, self.attempts, self._connections)
         self._renewer.start()
         self._announce_stop = self._renewer.announce_stop
         stack.push_async_callback(self._close_renewer)
