@@ -1,7 +1,6 @@
 """The public hot key APIs."""
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 from fencepost._context import ClientContext
@@ -16,7 +15,6 @@ from fencepost.hotkeys.options import HotKeysOptions
 from fencepost.hotkeys.protocol import HotKey, Merged, changed, tick, tracker_context
 from fencepost.hotkeys.server import ServerKey, server_top
 from fencepost.observe import KeyCooled, KeyHot
-from fencepost.wire.address import one_key_per_primary
 
 MAX_HOT_KEYS: Final = 128
 """A merge returns at most this many keys, so no more can be hot in a process at once."""
@@ -125,10 +123,6 @@ class HotKeysBase:
         merged = await self._context.read(self._io, validate.integer("n", n, 1, 1000))
         return list(merged.keys)
 
-    async def _server_top(self, n: int, seconds: Duration, look_at: int) -> list[ServerKey]:
-        servers = partial(one_key_per_primary, self._client._endpoint)
-        return await server_top(self._io, servers, self._client.namespace, n, seconds, look_at)
-
 
 class _Reporting(Service):
     """Stops the sampling and the reports as the client closes."""
@@ -199,7 +193,7 @@ class AsyncHotKeys(HotKeysBase):
         Raises:
             Refused: The server offers neither ``HOTKEYS`` nor LFU counters.
         """
-        return await self._server_top(n, seconds, look_at)
+        return await server_top(self._client, n, seconds, look_at)
 
 
 class HotKeys(HotKeysBase):
@@ -259,4 +253,4 @@ class HotKeys(HotKeysBase):
         Raises:
             Refused: The server offers neither ``HOTKEYS`` nor LFU counters.
         """
-        return run_sync(self._server_top(n, seconds, look_at))
+        return run_sync(server_top(self._client, n, seconds, look_at))

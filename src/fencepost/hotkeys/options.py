@@ -1,6 +1,7 @@
 """Options of hot key detection."""
 
 import hashlib
+import re
 from dataclasses import field
 from typing import Final, Literal, get_args
 
@@ -9,6 +10,7 @@ from fencepost._core.option import Seconds
 from fencepost.errors import Refused
 
 Names = Literal["plain", "prefix", "hashed"]
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")  # UTF-8 can encode everything else.
 _MAX_RATE: Final = 10**9
 _MAX_NAME: Final = 256
 """Keys with more characters are reported as a prefix and a hash."""
@@ -73,7 +75,7 @@ class HotKeysOptions:
 
     def shown(self, label: str, key: str) -> str:
         """Return the name under which ``key`` of the cache ``label`` is reported."""
-        encodable = key.isascii() or _is_encodable(key)
+        encodable = not _SURROGATE.search(key)
         if self.names == "plain" and len(key) <= _MAX_NAME and encodable:
             return f"{label}:{key}"
         digest = hashlib.blake2b(
@@ -85,12 +87,3 @@ class HotKeysOptions:
             key = ""
         visible = {"plain": _MAX_NAME // 4, "prefix": self.prefix, "hashed": 0}[self.names]
         return f"{label}:{key[:visible]}~{digest}"
-
-
-def _is_encodable(key: str) -> bool:
-    """Return whether the key is free of lone surrogates."""
-    try:
-        key.encode()
-    except UnicodeEncodeError:
-        return False
-    return True

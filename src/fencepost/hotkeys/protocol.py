@@ -63,17 +63,11 @@ class Merged:
 
 def _parse(reply: Any) -> Merged:
     now_ms, processes, floor, *rows = reply
-    keys = [
-        HotKey(
-            name.decode(),
-            calls,
-            max(floor, 0),
-            calls - min(max(writes, 0), calls),
-            min(max(writes, 0), calls),
-            since / 1000 if since else None,
-        )
-        for name, calls, writes, since in batched(rows, 4, strict=True)
-    ]
+    keys = []
+    for name, calls, reported_writes, since_ms in batched(rows, 4, strict=True):
+        writes = min(max(reported_writes, 0), calls)
+        since = since_ms / 1000 if since_ms else None
+        keys.append(HotKey(name.decode(), calls, max(floor, 0), calls - writes, writes, since))
     return Merged(now_ms / 1000, processes, tuple(keys))
 
 

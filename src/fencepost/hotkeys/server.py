@@ -1,15 +1,17 @@
 """Read hot keys from the server, with ``HOTKEYS`` (Redis 8.6) or the LFU counters."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from fencepost._context import ClientContext
 from fencepost._core import commands, validate
 from fencepost._core.keys import escape, escape_glob
 from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost._core.validate import Duration
 from fencepost.errors import Refused, ServerError
+from fencepost.wire.address import one_key_per_primary
 
 _SCAN_COUNT: Final = 500
 _HOTKEYS_LIMIT: Final = 64
@@ -33,21 +35,18 @@ class ServerKey(NamedTuple):
 
 
 async def server_top(
-    io: Port,
-    servers: Callable[[], Sequence[str]],
-    namespace: str,
-    n: int,
-    seconds: Duration,
-    look_at: int,
+    client: ClientContext, n: int, seconds: Duration, look_at: int
 ) -> list[ServerKey]:
-    """Return the ``n`` hottest keys of a namespace. ``servers`` returns one key per primary."""
+    """Return the ``n`` hottest keys of a client's namespace."""
     validate.integer("n", n, 1, 1_000)
     validate.integer("look_at", look_at, 1, 10_000_000)
     seconds = validate.seconds("seconds", seconds, 0, 3600)
     if not seconds:
         raise Refused("seconds must be positive, got 0")
-    policy = await _eviction_policy(io)  # This also loads the cluster topology for servers().
-    measured = await _measure(io, servers(), f"{{{escape(namespace)}:", seconds)
+    io, namespace = client.port, client.namespace
+    policy = await _eviction_policy(io)  # This also loads the cluster topology for the next line.
+    servers = one_key_per_primary(client._endpoint)
+    measured = await _measure(io, servers, f"{{{escape(namespace)}:", seconds)
     if measured is not None:
         return sorted(measured, key=lambda key: (-(key.cpu or 0), -(key.net or 0), key.key))[:n]
     if policy and "lfu" not in policy:
@@ -112,14 +111,13 @@ def _text(key: bytes) -> str:
 
 async def _top_by_lfu(io: Port, namespace: str, n: int, look_at: int) -> list[ServerKey]:
     """Return the ``n`` highest LFU counters among the first ``look_at`` keys of a namespace."""
-    literal = escape_glob(escape(namespace))
+    pattern = f"{{{escape_glob(escape(namespace))}:*"
     cursor: Any = b"0"
     found: dict[bytes, int] = {}
     seen = 0
     while seen < look_at:
-        cursor, names = await io.run(
-            commands.read("SCAN", cursor, "MATCH", f"{{{literal}:*", "COUNT", _SCAN_COUNT)
-        )
+        scan = commands.read("SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)
+        cursor, names = await io.run(scan)
         names = names[: look_at - seen]
         seen += len(names)
         found.update(await _lfu_counters(io, names))
