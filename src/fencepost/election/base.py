@@ -154,10 +154,6 @@ class ElectionBase[TermT: TermBase[Any]](ABC):
             term.request_stop()
         return term
 
-    async def _leader(self) -> Leader | None:
-        holder = await self._target.inspect(self._client.port)
-        return None if holder is None else leader_of(self.name, holder)
-
     async def _announce(self) -> None:
         """Notify candidates and observers. They also poll, so a failure only delays them."""
         call = commands.raw("PUBLISH", self._target.keys.channel, BROADCAST)
@@ -176,19 +172,16 @@ class ElectionBase[TermT: TermBase[Any]](ABC):
             term.abandon()
             term.mark_ended()
 
-    def _current_term(self) -> TermT | None:
-        term = self._term
-        return None if term is None or term.ended or term.lost else term
-
     def _begin_resignation(self) -> TermT | None:
-        term = self._current_term()
-        if term is not None:
-            if term.holder == self._caller():
-                raise Refused(
-                    "resign() waits for the work, so the work cannot call it; "
-                    "return or leave the block instead"
-                )
-            term.request_stop()
+        term = self._term
+        if term is None or term.ended or term.lost:
+            return None
+        if term.holder == self._caller():
+            raise Refused(
+                "resign() waits for the work, so the work cannot call it; "
+                "return or leave the block instead"
+            )
+        term.request_stop()
         return term
 
     def _other_leader_error(self, error: LockTimeout) -> LockTimeout:
@@ -251,7 +244,9 @@ class CandidateBase[TermT: TermBase[Any]](ABC):
         return term
 
     async def leader(self) -> Leader | None:
-        return await self._election._leader()
+        election = self._election
+        holder = await election._target.inspect(election._client.port)
+        return None if holder is None else leader_of(election.name, holder)
 
     async def report(self, leader: Leader) -> None:
         await self._call(self._callbacks.new_leader, leader)

@@ -3,8 +3,6 @@
 import weakref
 from collections.abc import Callable, Iterator
 
-__all__ = ["Components"]
-
 
 class Components:
     """The caches, write-behind writers, like caches, queues, workers and relays of one client.

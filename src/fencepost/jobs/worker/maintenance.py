@@ -42,7 +42,9 @@ class Maintenance:
         unfinished = await self._is_needed() and await self._maintain()
         if self._port.now() >= self._publish_at:
             self._publish_at = self._port.now() + INTERVAL / 2
-            await self.publish_schedules()
+            # Keep this worker's schedules in the operators' list.
+            with contextlib.suppress(FencepostError):  # A full server must still be drained.
+                await registry.declare(self._port, self._queue.context, self._tasks.schedules)
         return 0.0 if unfinished else INTERVAL
 
     async def _is_needed(self) -> bool:
@@ -93,11 +95,6 @@ class Maintenance:
         """Repeat the step until nothing is left to do."""
         while not await self.step():
             pass
-
-    async def publish_schedules(self) -> None:
-        """Keep this worker's schedules in the operators' list."""
-        with contextlib.suppress(FencepostError):  # A full server must still be drained.
-            await registry.declare(self._port, self._queue.context, self._tasks.schedules)
 
 
 # -- The part of a worker that enqueues scheduled runs and logs the skipped ones.

@@ -125,8 +125,7 @@ platforms.register_at_fork(
 class _TaskFactory:
     """Wraps the tasks of jobs, and creates all other tasks as usual."""
 
-    def __init__(self) -> None:
-        self.workers = 0
+    workers = 0
 
     def __call__(
         self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any
