@@ -42,13 +42,9 @@ class _Lead[TermT: TermBase[Any]]:
             raise Refused("the result of lead() can be entered only once; call lead() again")
         try:
             with election._waiter(waiter_class) as waiter:
-                term: TermT | None = await protocol.campaign(
-                    election._client.port,
-                    candidate,
-                    waiter,
-                    election.options.retry,
-                    clock() + self._wait,
-                )
+                io, retry = election._client.port, election.options.retry
+                until = clock() + self._wait
+                term: TermT | None = await protocol.campaign(io, candidate, waiter, retry, until)
             if term is None:
                 raise LockTimeout(f"{election.identity!r} has left election {election.name!r}")
             self._term, self._elected = term, True

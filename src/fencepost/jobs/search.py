@@ -97,18 +97,16 @@ class Search:
     async def position(self, cursor: Cursor) -> int | None:
         """Return the number of jobs up to and including a cursor's, or None if that job has moved."""
         *earlier, last = (await self._ranges())[: cursor.part + 1]
-        score, rank, size, before, *counts = await self.io.all(
-            [
-                commands.read("ZSCORE", last.key, cursor.id),
-                commands.read("ZRANK", last.key, cursor.id),
-                commands.read("ZCARD", last.key),
-                commands.read("ZCOUNT", last.key, "-inf", f"({last.start}"),
-                *[
-                    commands.read("ZCOUNT", each.key, each.start, f"({each.below}")
-                    for each in earlier
-                ],
-            ]
-        )
+        reads = [
+            commands.read("ZSCORE", last.key, cursor.id),
+            commands.read("ZRANK", last.key, cursor.id),
+            commands.read("ZCARD", last.key),
+            commands.read("ZCOUNT", last.key, "-inf", f"({last.start}"),
+        ]
+        reads += [
+            commands.read("ZCOUNT", each.key, each.start, f"({each.below}") for each in earlier
+        ]
+        score, rank, size, before, *counts = await self.io.all(reads)
         if score is None or rank is None or float(score) != cursor.score:
             return None
         # Dead jobs are listed from the newest to the oldest.

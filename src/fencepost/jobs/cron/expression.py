@@ -155,10 +155,8 @@ class Cron:
             after: Aware datetime to start after. The default is the current time.
         """
         times = self.after(datetime.now(UTC) if after is None else after)
-        return [
-            at.astimezone(self.zone)
-            for at in islice(times, validate.integer("n", n, 0, MAX_PREVIEW))
-        ]
+        validate.integer("n", n, 0, MAX_PREVIEW)
+        return [at.astimezone(self.zone) for at in islice(times, n)]
 
     def latest(self, after: datetime, until: datetime, limit: int) -> tuple[list[datetime], int]:
         """Return the last ``limit`` run times in ``(after, until]``, and the total in that range."""
@@ -208,10 +206,7 @@ def zone_of(tz: str | tzinfo) -> ZoneInfo:
     try:
         return ZoneInfo(tz)
     except zoneinfo.ZoneInfoNotFoundError, ValueError, OSError, TypeError, RecursionError:
-        missing = not zoneinfo.available_timezones()
-        hint = (
-            "this machine has no tz database: pip install tzdata"
-            if missing
-            else "use a name of the tz database such as Europe/Berlin"
-        )
+        hint = "use a name of the tz database such as Europe/Berlin"
+        if not zoneinfo.available_timezones():
+            hint = "this machine has no tz database: pip install tzdata"
         raise Refused(f"unknown time zone {brief(tz)}; {hint}") from None

@@ -113,12 +113,12 @@ class _Child:
 
     async def _start(self, setup: messages.Setup, metrics: MetricsSource | None) -> None:
         os.set_inheritable(setup.stack_descriptor, False)
-        signal.signal(reaper.TIME_LIMIT_SIGNAL, self._on_time_limit)
+        signal.signal(TIME_LIMIT_SIGNAL, self._on_time_limit)
         # faulthandler writes the stack even while C code holds the GIL.
         faulthandler.register(
-            reaper.TIME_LIMIT_SIGNAL, setup.stack_descriptor, all_threads=False, chain=True
+            TIME_LIMIT_SIGNAL, setup.stack_descriptor, all_threads=False, chain=True
         )
-        signal.siginterrupt(reaper.TIME_LIMIT_SIGNAL, True)
+        signal.siginterrupt(TIME_LIMIT_SIGNAL, True)
         for queue in setup.queues:
             await self._start_queue(queue)
         if setup.sends_metrics and metrics is not None:

@@ -196,9 +196,8 @@ class ChildProcess:
     async def _read_report(self) -> messages.Report | None:
         with contextlib.suppress(EOFError, OSError, msgspec.DecodeError):
             while True:
-                [length] = messages.LENGTH.unpack(
-                    await self._reader.readexactly(messages.LENGTH.size)
-                )
+                prefix = await self._reader.readexactly(messages.LENGTH.size)
+                [length] = messages.LENGTH.unpack(prefix)
                 message = messages.decode_report(await self._reader.readexactly(length))
                 if isinstance(message, messages.Report):
                     self.pid = message.pid or self.pid
@@ -427,9 +426,8 @@ async def _run_job(
 ) -> messages.Report:
     """Send a job to a child, and forward its lease renewals until it reports or times out."""
     deadline = clock() + (options.time_limit or math.inf)
-    claim = Claim(
-        job.stored, job.fence, Counts(job.tries, job.crashes), job.record, round(job.late * 1000)
-    )
+    counts = Counts(job.tries, job.crashes)
+    claim = Claim(job.stored, job.fence, counts, job.record, round(job.late * 1000))
     renewed_at = job.renewed_at
     child.jobs += 1
     child.send(messages.RunJob(claim, renewed_at, queue))

@@ -30,9 +30,8 @@ class TokenListener:
 
     def __init__(self, client: ClientContext, port: AsyncPort, first_key: str) -> None:
         # BLPOP blocks its connection, so it needs a separate one with a longer timeout.
-        options = replace(
-            client._wire_options, timeout=client._wire_options.timeout + POLL_INTERVAL
-        )
+        timeout = client._wire_options.timeout + POLL_INTERVAL
+        options = replace(client._wire_options, timeout=timeout)
         self._transport = open_async(client._endpoint, options, client._hook)
         self._port = port
         self._signal = f"{first_key}:{secrets.token_hex(8)}"  # A push to this key ends the BLPOP.
@@ -70,10 +69,9 @@ class TokenListener:
         random.shuffle(keys)  # BLPOP prefers its first key.
         seconds = f"{POLL_INTERVAL * random.uniform(0.9, 1):.3f}"
         args = ("BLPOP", *keys, self._signal, seconds)
+        call = Call("wake", args, commands.unchanged, (keys[0],), resend=True)
         try:
-            popped = await self._transport.run(
-                Call("wake", args, commands.unchanged, (keys[0],), resend=True)
-            )
+            popped = await self._transport.run(call)
         except ServerError:  # A sharding proxy rejects keys of several slots.
             self.rejected = True
             raise

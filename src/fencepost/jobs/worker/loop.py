@@ -160,24 +160,20 @@ class WorkerLoop:
         stack.push_async_callback(self.attempts.close)
         self._tasks.schedulers.add(self)
         stack.callback(self._tasks.schedulers.discard, self)
-        self._scheduler = Scheduler(
-            self._port, self._queue.context, self._tasks.schedules, self.reporter.counts
-        )
-        self._idle = IdleCheck(self._port, self._queue.context.keys, self._identity.name)
-        self.maintenance = Maintenance(self._port, self._queue, self._tasks)
-        name, max_body = self._identity.name, self._queue.options.max_body
-        self._sorter = Sorter(self._port, self._queue.context, self._tasks, name, max_body)
-        steps: dict[str, Callable[[], Awaitable[float | None]]] = {
-            "limits": self._sorter.keep_declared
-        }
+        port, queue, tasks = self._port, self._queue, self._tasks
+        self._scheduler = Scheduler(port, queue.context, tasks.schedules, self.reporter.counts)
+        self._idle = IdleCheck(port, queue.context.keys, self._identity.name)
+        self.maintenance = Maintenance(port, queue, tasks)
+        name, max_body = self._identity.name, queue.options.max_body
+        self._sorter = sorter = Sorter(port, queue.context, tasks, name, max_body)
+        steps: dict[str, Callable[[], Awaitable[float | None]]] = {"limits": sorter.keep_declared}
         if not self.burst:
             steps |= {"scheduler": self._scheduler.step, "maintenance": self.maintenance.step}
-            steps |= {"sorter": self._sorter.step}
+            steps |= {"sorter": sorter.step}
         for name, step in steps.items():
             failures = FailureLog(f"the {name} task of queue {self._queue.name!r}", log)
-            await stack.enter_async_context(
-                BackgroundTask(f"fencepost-jobs-{name}", step, failure_log=failures)
-            )
+            task = BackgroundTask(f"fencepost-jobs-{name}", step, failure_log=failures)
+            await stack.enter_async_context(task)
 
     async def _close_renewer(self) -> None:
         try:
@@ -440,9 +436,8 @@ class WorkerLoop:
     def _should_retry(self, error: FencepostError) -> bool:
         """A misconfigured worker fails at start-up. Once it has worked, it outlasts any error."""
         established = self._identity.turn > 0 and not self.burst
-        retry = protocol.is_transient(error) or (
-            established and not isinstance(error, ClientClosed)
-        )
+        outlasts = established and not isinstance(error, ClientClosed)
+        retry = outlasts or protocol.is_transient(error)
         if retry:
             self._failures.failed(error)
         if self._shared:

@@ -74,11 +74,8 @@ class Maintenance:
                 *(queue.name, result.recovered),
             )
         if result.deleted:
-            self._log.warning(
-                "queue %s: deleted %d dead jobs under max_dead or dead_ttl",
-                queue.name,
-                result.deleted,
-            )
+            message = "queue %s: deleted %d dead jobs under max_dead or dead_ttl"
+            self._log.warning(message, queue.name, result.deleted)
         if result.dead >= self._warn_at:
             self._log.warning(
                 "queue %s has %d dead jobs; fix their cause and replay them, or discard those that "

@@ -79,9 +79,8 @@ class Sorter:
         for batch in batches(rows, MAX_BATCH):
             args = [part for row in batch for part in row]
             times = (self._started_us, ms(LIVE_TIME), ms(FORGET_TIME))
-            started_us, *tasks = await self._port.run(
-                self._scripts.declare(self._keys.all, (*times, *args))
-            )
+            call = self._scripts.declare(self._keys.all, (*times, *args))
+            started_us, *tasks = await self._port.run(call)
             self._started_us = int(started_us)
             overruled.update(name.decode() for name in tasks)
         self._overruled, self._version = overruled, record_digest(repr(rows).encode())
