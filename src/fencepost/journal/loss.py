@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from fencepost._core.commands import parse_map
 from fencepost._core.port import Port
 from fencepost.errors import FencepostError
-from fencepost.journal.protocol import Incident, Shard, ask_server, logger_of
+from fencepost.journal.protocol import Incident, Shard, ask_server, log_about
 
 
 @dataclass(eq=False)
@@ -55,7 +55,7 @@ class LossLog:
         elif incident is Incident.SERVER_CHANGED and self.check_own_changes(number):
             level = logging.INFO
             message = "the server restarted or failed over; checking this process's latest changes"
-        logger_of(shard).log(level, "%s %r: %s", shard.feature, shard.name, message)
+        log_about(shard, "%s", message, level=level)
 
 
 async def _restarted_without_loss(io: Port, shard: Shard) -> bool:

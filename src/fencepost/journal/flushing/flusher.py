@@ -6,6 +6,7 @@ token. ``standby.py`` keeps flushers from repeating each other's work.
 """
 
 import contextlib
+import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -433,13 +434,8 @@ class Flusher:
         self._recovering &= pressure.oldest > first.options.flush_delay + _PROGRESS_INTERVAL
         if self._recovering and self._io.now() >= self._next_progress:
             self._next_progress = self._io.now() + _PROGRESS_INTERVAL
-            protocol.logger_of(first).info(
-                "%s %r: catching up; %d items are pending, the oldest for %.0f s",
-                first.feature,
-                first.name,
-                pressure.dirty,
-                pressure.oldest,
-            )
+            message = "catching up; %d items are pending, the oldest for %.0f s"
+            protocol.log_about(first, message, pressure.dirty, pressure.oldest, level=logging.INFO)
 
 
 def _noting_failures(together: FlushTogether, io: Port, failed: dict[int, float]) -> FlushTogether:
@@ -566,12 +562,8 @@ async def log_unflushed(shard: protocol.Shard, final_drain: Awaitable[int]) -> N
         _warn(shard, "the final flush failed and the remaining backlog is not known", error)
         return
     if items:
-        protocol.logger_of(shard).warning(
-            "%s %r: %d items are still in the journal; the next flusher will save them",
-            shard.feature,
-            shard.name,
-            items,
-        )
+        message = "%d items are still in the journal; the next flusher will save them"
+        protocol.log_about(shard, message, items)
 
 
 def _count_failure[R](stats: FlushStats[R], error: Exception) -> bool:
@@ -582,12 +574,6 @@ def _count_failure[R](stats: FlushStats[R], error: Exception) -> bool:
 
 
 def _warn(shard: protocol.Shard, message: str, error: Exception) -> None:
-    protocol.logger_of(shard).warning(
-        "%s %r: %s: %s: %s",
-        shard.feature,
-        shard.name,
-        message,
-        type(error).__name__,
-        printable(error),
-        exc_info=None if isinstance(error, FencepostError) else error,
-    )
+    cause = type(error).__name__, printable(error)
+    trace = None if isinstance(error, FencepostError) else error
+    protocol.log_about(shard, "%s: %s: %s", message, *cause, trace=trace)
