@@ -7,7 +7,8 @@ import pytest
 
 from fencepost import Unavailable
 from fencepost._core import keys
-from fencepost.journal.pairing.owner import BIND, Owner
+from fencepost.journal.pairing.checks import BIND
+from fencepost.journal.pairing.owner import Owner
 from fencepost.journal.pairing.presence import Database, Lease
 from fencepost.journal.protocol import ShardId, open_now, open_shard
 from fencepost.likes.protocol import flush, state

@@ -22,18 +22,9 @@ from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.errors import ConfigMismatch, FencepostError, Unavailable
 from fencepost.journal import protocol
-from fencepost.journal.flushing import deadlines
+from fencepost.journal.flushing import deadlines, standby
 from fencepost.journal.flushing.backpressure import Backpressure, Level, read_level
-from fencepost.journal.flushing.deadlines import Handover
-from fencepost.journal.flushing.standby import (
-    Leader,
-    Rank,
-    Rescue,
-    Standby,
-    State,
-    Wakeups,
-    Writers,
-)
+from fencepost.journal.flushing.standby import Leader, Rank, State, Wakeups, Writers
 from fencepost.journal.policy import describe
 from fencepost.journal.stalls import record_stall, stuck_reporter
 
@@ -136,7 +127,7 @@ class FlushPlan:
     periodic: Sequence[Periodic] = ()
     together: FlushTogether | None = None
     request_keys: Sequence[str] = ()
-    handover: Handover = field(default_factory=Handover)
+    handover: deadlines.Handover = field(default_factory=deadlines.Handover)
 
 
 class Flusher:
@@ -152,8 +143,8 @@ class Flusher:
         self.limit = sql_limits.Limit()
         self._io = io
         self._plan = plan
-        self._standby = Standby(io, plan.shards, rank, wakeups, pending)
-        self._rescue = Rescue(io, plan.shards, writers.exist)
+        self._standby = standby.Standby(io, plan.shards, rank, wakeups, pending)
+        self._rescue = standby.Rescue(io, plan.shards, writers.exist)
         self._timers = [_Timer(io, first, task) for task in plan.periodic if not task.worker]
         self._polls = [_Timer(io, first, task) for task in plan.periodic if task.worker]
         self._log = FailureLog(f"{first.feature} {first.name!r}: flush", protocol.logger_of(first))

@@ -9,20 +9,12 @@ from time import monotonic
 from typing import Any, Final, Protocol
 from uuid import UUID
 
+from fencepost import errors
 from fencepost._core import sql_limits
 from fencepost._core.iterables import batches, grouped
 from fencepost._core.port import Port
 from fencepost._core.text import printable
-from fencepost.errors import (
-    ClientClosed,
-    ConfigMismatch,
-    OutcomeUnknown,
-    Overloaded,
-    Refused,
-    ServerError,
-    Unavailable,
-    UnknownItem,
-)
+from fencepost.journal.protocol import TRANSIENT_ERRORS
 from fencepost.likes import pending
 from fencepost.likes.engine.batching import Accesses
 from fencepost.likes.engine.flushing import Flushing
@@ -46,7 +38,7 @@ _LOCK_WAIT = 5.0  # With more pending changes, a reader waits for a lock as long
 _FLUSHER_WAIT = 2.0  # After that, a read that has no other way to answer flushes its items.
 _LOCK_POLL: Final = 0.1
 REFUSAL_PAUSE = 5.0  # The checks that refuse a server take several statements, and can wait.
-FAILURES: Final = (Unavailable, OutcomeUnknown, Overloaded, ServerError, Refused)
+FAILURES: Final = (*TRANSIENT_ERRORS, errors.ServerError, errors.Refused)
 """The errors of a read whose arguments are valid. ``Refused`` then concerns the setup."""
 
 
@@ -87,7 +79,7 @@ class Reader:
         ids: list[Any] = [*items]
         try:
             located = self._cache.locate(ids)
-        except UnknownItem:
+        except errors.UnknownItem:
             ids = [*filter(self._shards.is_possible, ids)]
             located = self._cache.locate(ids)
         self._accesses.count_reads(located)
@@ -152,10 +144,10 @@ class ReadFallback:
         self._source = source
         self._loads = shards.options.on_down == "load"
         self._log = LogLimit(interval=60.0)
-        self._refusal: Refused | None = None
+        self._refusal: errors.Refused | None = None
         self._refused_until = 0.0
 
-    def recent_refusal(self, io: Port) -> Refused | None:
+    def recent_refusal(self, io: Port) -> errors.Refused | None:
         """Return the reason why no shard could be opened, until another attempt is due."""
         if self._refusal and (io.now() >= self._refused_until or any(self._shards.epochs)):
             self._refusal = None
@@ -167,12 +159,12 @@ class ReadFallback:
         """Return the statuses that ``read``, which uses the cache, could not return for ``error``."""
         if isinstance(error, WouldBlock):
             raise error
-        if self._loads and isinstance(error, Refused) and error is not self._refusal:
+        if self._loads and isinstance(error, errors.Refused) and error is not self._refusal:
             self._refusal = error
             self._refused_until = io.now() + REFUSAL_PAUSE
         if (found := await self._recover(io, items, user, read, error)) is not None:
             return found
-        if isinstance(error, ConfigMismatch):  # It concerns all nodes.
+        if isinstance(error, errors.ConfigMismatch):  # It concerns all nodes.
             return await self._from_sql([item.key for item in items], user, {})
         # Each node of a cluster is read separately, so that its failure affects only its own items.
         groups = grouped((self._shards.server_of(item.shard), item) for item in items)
@@ -213,12 +205,12 @@ class ReadFallback:
         keys = [item.key for item in items]
         has_flushed = False
         while not _hides_journal(error):
-            if isinstance(error, ClientClosed | WouldBlock):
+            if isinstance(error, errors.ClientClosed | WouldBlock):
                 raise error
-            if isinstance(error, Refused | ServerError) and not self._loads:
+            if isinstance(error, errors.Refused | errors.ServerError) and not self._loads:
                 raise error
             # The first error names the cause.
-            with contextlib.suppress(Unavailable, OutcomeUnknown, Overloaded):
+            with contextlib.suppress(*TRANSIENT_ERRORS):
                 # A change that leaves the journal after this read is in the snapshot.
                 journals = await self.journal(
                     io, partial(self.read_journals, io, keys, _MAX_PENDING)
@@ -284,7 +276,8 @@ class ReadFallback:
         closed = any(
             self._shards.of(item).shard_id.shard in self._shards.unopened for item in items
         )
-        return bool(journals) or closed or isinstance(error, Overloaded) or _is_rejection(error)
+        is_overloaded = isinstance(error, errors.Overloaded)
+        return bool(journals) or closed or is_overloaded or _is_rejection(error)
 
     def _may_be_superseded(self, journals: pending.Journals) -> bool:
         """Return whether a change dates from an earlier epoch, as after a restart from a snapshot.
@@ -300,7 +293,9 @@ class ReadFallback:
         await self._shards.check_format(io, items)
         sizes = await pending.sizes(io, self._shards.journal, items)
         if sum(sizes.values()) > limit:
-            raise Overloaded("too many changes are pending to read these items without the cache")
+            raise errors.Overloaded(
+                "too many changes are pending to read these items without the cache"
+            )
         journals = await pending.read_journals(io, self._shards.journal, filter(sizes.get, sizes))
         return {item: journal for item, journal in journals.items() if journal}
 
@@ -331,15 +326,15 @@ def _declined(missing: str) -> ItemUnsaved:
 
 def _hides_journal(error: Exception) -> bool:
     """Return whether the journal is out of reach, or may belong to another database."""
-    if isinstance(error, ClientClosed):
+    if isinstance(error, errors.ClientClosed):
         return False
-    if isinstance(error, Unavailable | OutcomeUnknown):
+    if isinstance(error, errors.Unavailable | errors.OutcomeUnknown):
         return from_server(error)
-    return isinstance(error, ConfigMismatch)
+    return isinstance(error, errors.ConfigMismatch)
 
 
 def _is_rejection(error: Exception) -> bool:
     """Return whether the server answers, but with an error or with unsafe settings."""
-    if isinstance(error, Overloaded):
+    if isinstance(error, errors.Overloaded):
         return from_server(error)
-    return isinstance(error, Refused | ServerError)
+    return isinstance(error, errors.Refused | errors.ServerError)

@@ -1,14 +1,13 @@
 """The like caches of this process, the writes that concern each, and their ledgers."""
 
 import asyncio
-import contextlib
 import logging
 import os
 import re
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
@@ -103,7 +102,7 @@ class Follower:
     @cached_property
     def items(self) -> list[Column[Any]]:
         """The id columns of the items. Likes may refer to that of a subclass's own table."""
-        with contextlib.suppress(NoReferenceError):
+        with suppress(NoReferenceError):
             return [self.tables.item, *(key.column for key in self.tables.like_item.foreign_keys)]
         return [self.tables.item]
 
@@ -144,9 +143,7 @@ class Follower:
             files = {os.path.realpath(path.removeprefix("file:")) for path in paths}
             return address == self._given_address or (len(files) == 1 and ":memory:" not in paths)
         if can_await() or not self._sql.dialect.is_async:
-            with contextlib.suppress(
-                SQLAlchemyError, OSError, self._sql.dialect.loaded_dbapi.Error
-            ):
+            with suppress(SQLAlchemyError, OSError, self._sql.dialect.loaded_dbapi.Error):
                 # Several servers can share an address. That of a creator() names no database.
                 is_same = address == self._given_address or (address == own and engine.url.database)
                 return self._is_at(identity(self.tables.likes), on_any_server=bool(is_same))
@@ -201,7 +198,7 @@ def as_ids(values: Iterable[Any], kind: type[Any]) -> set[Id]:
     for value in values:
         is_whole = isinstance(value, float) and value.is_integer()
         if value is not None:
-            with contextlib.suppress(ValueError):  # A generic table also has other models' ids.
+            with suppress(ValueError):  # A generic table also has other models' ids.
                 ids.add(kind(str(int(value) if is_whole else value)))
     return ids
 
@@ -269,7 +266,7 @@ class Cascades:
 # subtracted at once, and added again if the application goes on to subtract them too.
 
 
-def own_statements() -> contextlib.AbstractContextManager[object]:
+def own_statements() -> AbstractContextManager[object]:
     """Keep the listener from following the statements of a block."""
     return is_own.set(True)
 
@@ -458,6 +455,6 @@ def _before_commit(connection: Connection, *_: object) -> None:
         ledger_of(connection).move_counts(connection)
     except BaseException:
         # After an error in commit(), SQLAlchemy assumes that the database has rolled back.
-        with contextlib.suppress(Exception):
+        with suppress(Exception):
             connection.connection.rollback()
         raise

@@ -18,19 +18,8 @@ from fencepost._core import sql_limits
 from fencepost._core.iterables import batches
 from fencepost._libraries.sqlalchemy import events
 from fencepost._transactions.sqlalchemy import autocommits
-from fencepost.likes.following.followers import (
-    Account,
-    Entry,
-    Follower,
-    Like,
-    as_ids,
-    followers_of,
-    in_database,
-    is_own,
-    ledger_of,
-    lock_items,
-    own_statements,
-)
+from fencepost.likes.following import followers
+from fencepost.likes.following.followers import Account, Entry, Follower, Like, as_ids, lock_items
 from fencepost.likes.following.moves import differences, read_surplus
 from fencepost.likes.following.statements import UNKNOWN, Write, is_incomplete, writes_in
 from fencepost.likes.sql.checks.audit import likes_by_kind
@@ -62,7 +51,7 @@ def plan(follower: Follower, writes: Iterable[Write]) -> list[Callable[[], Stage
         elif tables.counts is not None and _writes_counts(follower, write):
             work.append(partial(_Work(follower, write).count, tables.counts))
         if isinstance(write.statement, sa.Insert) and write.is_on(tables.items):
-            account = ledger_of(write.connection).accounts.get(follower)
+            account = followers.ledger_of(write.connection).accounts.get(follower)
             if account and account.postponed and not write.named(tables.item.name):
                 work.append(_Work(follower, write).new_item)
     return work
@@ -98,7 +87,7 @@ class _Work:
         self._tables = follower.tables
         self._write = write
         self._connection = write.connection
-        self._ledger = ledger_of(write.connection)
+        self._ledger = followers.ledger_of(write.connection)
 
     @cached_property
     def _account(self) -> Account:
@@ -417,17 +406,17 @@ def _examine(context: Any, sql: str) -> None:
     if _is_fenceposts(connection):
         return
     if _is_savepoint(sql):
-        ledger_of(connection).savepoints.record_statement(context.statement)
+        followers.ledger_of(connection).savepoints.record_statement(context.statement)
     # A statement can run in several batches.
-    elif "post_exec" not in vars(context) and (followers := followers_of(sql)):
+    elif "post_exec" not in vars(context) and (candidates := followers.followers_of(sql)):
         found = writes_in(context)
-        plans = {each: work for each in followers if (work := plan(each, found))}
+        plans = {each: work for each in candidates if (work := plan(each, found))}
         if not plans or _is_migrating(connection):
             return
-        with own_statements():
+        with followers.own_statements():
             deletes = any(deleted_keys(each, write) for each in plans for write in found)
-            followers = in_database(plans, connection, deletes=deletes)
-            parts = [start() for each in followers for start in plans[each]]
+            reached = followers.in_database(plans, connection, deletes=deletes)
+            parts = [start() for each in reached for start in plans[each]]
             _advance(parts)
             _advance(parts)
         # No event follows the last batch.
@@ -438,10 +427,10 @@ def _after_statement(context: Any, finish: Callable[[], None], parts: list[Stage
     context.post_exec = None  # It refers to the context.
     finish()
     connection = context.root_connection
-    with own_statements():
+    with followers.own_statements():
         _advance(parts)
     if parts and autocommits(connection):
-        ledger = ledger_of(connection)
+        ledger = followers.ledger_of(connection)
         ledger.move_counts(connection, is_final=False)
         ledger.update_caches(committed=True)
         # SQLite commits only when the last row of RETURNING has been fetched.
@@ -465,7 +454,11 @@ def _is_fenceposts(connection: sa.Connection) -> bool:
     """Return whether fencepost or a hook has written the statement."""
     block = sql_limits.watched()
     is_in_hook = "commit" in vars(connection)  # A flush of likes replaces this method for its hook.
-    return is_own.get() or is_in_hook or bool(block and block.active and not block.by_application)
+    return (
+        followers.is_own.get()
+        or is_in_hook
+        or bool(block and block.active and not block.by_application)
+    )
 
 
 events.before_statement(_before_statement)

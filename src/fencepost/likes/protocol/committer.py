@@ -24,16 +24,9 @@ from fencepost.journal.protocol import ShardEpoch, max_changes, max_items
 from fencepost.journal.scripts import Claimed
 from fencepost.likes import scripts as s
 from fencepost.likes.pending import StateChange, holds
-from fencepost.likes.protocol import durable
+from fencepost.likes.protocol import durable, flush
 from fencepost.likes.protocol.durable import Outcome
-from fencepost.likes.protocol.flush import (
-    Claim,
-    FlushedBatch,
-    FlushReport,
-    acknowledge,
-    claim_call,
-    read_batch,
-)
+from fencepost.likes.protocol.flush import FlushedBatch, FlushReport, acknowledge
 from fencepost.likes.protocol.load import SharedLoad
 from fencepost.likes.protocol.rows import read_pairs
 from fencepost.likes.protocol.shard import Shard, Shards
@@ -225,13 +218,13 @@ async def _claim_and_commit(
     if not wanted:
         return []
     started, store = io.now(), wanted[0][0].store
-    calls = [claim_call(*part, limit) for part in wanted]
+    calls = [flush.claim_call(*part, limit) for part in wanted]
     replies: list[Any] = await io.all(calls, return_exceptions=True)
-    claims = {n: Claim(*wanted[n], r) for n, r in enumerate(replies) if type(r) is Claimed}
+    claims = {n: flush.Claim(*wanted[n], r) for n, r in enumerate(replies) if type(r) is Claimed}
     requests = {}
     for index, claim in claims.items():
         journals = claim.journals.items()
-        if batches := [read_batch(store, *pair) for pair in journals if pair[1].entries]:
+        if batches := [flush.read_batch(store, *pair) for pair in journals if pair[1].entries]:
             fencing = claim.shard.shard_id, int(claim.known.epoch), claim.claimed.fence
             requests[index] = CommitRequest(*fencing, batches)
     commit_many = wanted[0][0].adapter.commit_many
@@ -245,9 +238,9 @@ async def _claim_and_commit(
         done = committed.get(index, Committed())
         if done is None or done.poison or done.orphans or done.locked:
             continue
-        if (flush := claim.settle(done)) is not None:
-            flush.emit(io.now() - started)
-            results[index] = flush
+        if (batch := claim.settle(done)) is not None:
+            batch.emit(io.now() - started)
+            results[index] = batch
         elif done.refused == "fence":
             results[index] = AGAIN
     return results
