@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fencepost.likes.protocol import lists
+from fencepost.likes.protocol.lists import Position
 from fencepost.likes.protocol.shard import Shards
 from likes.protocol.test_protocol import every_order
 from support.worlds.likes import Lab, must_fail
@@ -19,7 +20,8 @@ async def overlay(io: Any, lab: Lab, item: int) -> dict[Any, bool]:
 
 
 async def journal_first(io: Any, lab: Lab, item: int, limit=2, cursor=None) -> Page[Any]:
-    return await lists.likers(io, lab.store, str(item), limit, cursor, await overlay(io, lab, item))
+    start = cursor or Position(None)
+    return await lists.likers(io, lab.store, str(item), limit, start, await overlay(io, lab, item))
 
 
 async def rows_first(io: Any, lab: Lab, item: int) -> Page[Any]:
@@ -28,7 +30,7 @@ async def rows_first(io: Any, lab: Lab, item: int) -> Page[Any]:
     pending = await overlay(io, lab, item)
     in_sql = {row.id for row in rows}
     new = [user for user, liked in pending.items() if liked and user not in in_sql]
-    return lists.Page([*new, *(row.id for row in rows[:2])], lists.write_cursor(rows[1]))
+    return lists.Page([*new, *(row.id for row in rows[:2])], lists.write_cursor(Position(rows[1])))
 
 
 async def in_two_readings(io: Any, lab: Lab, item: int) -> Page[Any]:
@@ -39,7 +41,9 @@ async def in_two_readings(io: Any, lab: Lab, item: int) -> Page[Any]:
     rows = (await io.call(lab.store.likers, item, 3, None)).rows
     in_sql += [row.id for row in rows]
     found = [user for user in new if user not in in_sql]
-    return lists.Page([*found, *(row.id for row in rows[:2])], lists.write_cursor(rows[1]))
+    return lists.Page(
+        [*found, *(row.id for row in rows[:2])], lists.write_cursor(Position(rows[1]))
+    )
 
 
 def list_during_flush(lab: Lab, read_page: Any) -> int:
