@@ -85,11 +85,6 @@ def tracking() -> Iterator[Activity]:
         yield activity
 
 
-def is_tracking() -> bool:
-    """Return whether the caller runs inside a drain or a flusher's pass."""
-    return _current.get() is not None
-
-
 def current() -> Activity:
     """Return the caller's activity, or else one that nobody reads."""
     return _current.get() or Activity()
@@ -184,7 +179,7 @@ class Handover(PerProcess):
             wait_counts: Whether the wait uses the drain's time. Only its sleeps count, and not the
                 time in which a hook blocks the event loop.
         """
-        waits = not is_tracking()  # A hook must not wait for itself.
+        waits = _current.get() is None  # A hook must not wait for itself.
         with tracking() as activity:
             self._drains[activity] = math.inf
             try:

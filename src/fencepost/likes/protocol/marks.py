@@ -61,7 +61,7 @@ async def add_marks(io: Port, shard: Shard, letters: Sequence[DeadLetter]) -> No
 async def read_marks(io: Port, keys: LikeShard) -> list[Mark]:
     """Return the marks of one shard."""
     marks = []
-    for field, value in (await _read(io, keys)).items():
+    for field, value in _marks_in(await io.run(commands.hgetall(keys.epoch_record))).items():
         _, item, user = field.split(":")
         change, version, at, reason = value.split(" ", 3)
         id = letter_id(item, user_of(user), *map(int, version.split(".")))
@@ -131,10 +131,6 @@ def _encode(store: LikeStore, letters: Sequence[DeadLetter]) -> dict[str, str]:
             f"{write_change(change_in(letter))} {epoch}.{seq} {int(letter.at)} {letter.reason}"
         )
     return marks
-
-
-async def _read(io: Port, keys: LikeShard) -> dict[str, str]:
-    return _marks_in(await io.run(commands.hgetall(keys.epoch_record)))
 
 
 def _marks_in(record: dict[str, str]) -> dict[str, str]:

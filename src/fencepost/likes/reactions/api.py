@@ -212,7 +212,7 @@ class Reactions(SyncLikesBase):
             Unavailable: The database or the server could not be reached.
         """
         key = self._kinds.checked_key(kind)
-        return run_sync(self._engine.lists.reacted_by(user, limit, after, key))
+        return run_sync(self._engine.lists.liked_by(user, limit, after, pending=True, kind=key))
 
     def count_reacted_by(self, user: Id, kind: Kind) -> int:
         """Return the number of items on which a user has one kind, including pending changes.
@@ -415,7 +415,7 @@ class AsyncReactions(AsyncLikesBase):
             Unavailable: The database or the server could not be reached.
         """
         key = self._kinds.checked_key(kind)
-        return await self._engine.lists.reacted_by(user, limit, after, key)
+        return await self._engine.lists.liked_by(user, limit, after, pending=True, kind=key)
 
     async def count_reacted_by(self, user: Id, kind: Kind) -> int:
         """Return the number of items on which a user has one kind, including pending changes.
