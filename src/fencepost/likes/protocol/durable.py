@@ -111,11 +111,7 @@ Join = Callable[[ChangeRequest], Awaitable[ChangeResult]]
 
 
 async def set_in_group(
-    io: Port,
-    shard: Shard,
-    request: ChangeRequest,
-    join: Join,
-    shared_load: SharedLoad | None = None,
+    io: Port, shard: Shard, request: ChangeRequest, join: Join, shared_load: SharedLoad | None
 ) -> ChangeResult:
     """Submit a change to a group commit through ``join``, loading the item if necessary.
 
