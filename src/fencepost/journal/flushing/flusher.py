@@ -310,10 +310,8 @@ class Flusher:
         shards = self._plan.shards
         pressure = self._plan.pressure
         calls = [protocol.read_due(shard) for shard in shards]
-        for call in calls:
-            call.fallback = (
-                True  # A cluster node that is known to be down must not delay the others.
-            )
+        for call in calls:  # A cluster node that is known to be down must not delay the others.
+            call.fallback = True
         due_lists: list[Any] = await io.all(calls, return_exceptions=True)
         listed_at = io.now()
         failure = next((due for due in due_lists if isinstance(due, Exception)), None)

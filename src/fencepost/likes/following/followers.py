@@ -18,7 +18,7 @@ from sqlalchemy.exc import NoReferenceError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from fencepost._core.aio import run_to_end
-from fencepost._core.port import Port, run_sync
+from fencepost._core.port import run_sync
 from fencepost._transactions import State, Step, Transaction
 from fencepost._transactions.sqlalchemy import await_only, can_await, current, of_connection
 from fencepost.likes.engine.assembly import LikeEngine
@@ -170,18 +170,17 @@ class Follower:
                 gone = items if _vendor(self._sql) == "sqlite" else set()
                 run_sync(engine.deletions.submit_without_store(gone, changed))
             elif engine.waits.is_async:
-                await_only(run_to_end(self._submit(engine.waits.io, items, users, changed)))
+                await_only(run_to_end(self._submit(items, users, changed)))
             elif can_await():
-                work = self._submit(engine.waits.io, items, users, changed)
+                work = self._submit(items, users, changed)
                 await_only(run_to_end(asyncio.to_thread(run_sync, work)))
             else:
-                run_sync(self._submit(engine.waits.io, items, users, changed))
+                run_sync(self._submit(items, users, changed))
         except Exception:  # The caller of commit() might repeat a successful transaction.
             log.exception("likes %r: the cache was not updated after a commit", self.name)
 
-    async def _submit(
-        self, io: Port, items: set[Id], users: set[Id], changed: set[Id] | None
-    ) -> None:
+    async def _submit(self, items: set[Id], users: set[Id], changed: set[Id] | None) -> None:
+        io = self.engine.waits.io
         await self.engine.deletions.submit(items, users, changed or set())
         if changed is None:
             await self.engine.shards.invalidate_all(io)
@@ -384,11 +383,8 @@ class Ledger:
         # A session that has only joined the transaction may be a test's, whose connection never commits.
         for transaction in {own.writer(), own.owner or own} - self._awaited:
             self._awaited.add(transaction)
-            if (
-                transaction is not own
-                and own.owner is None
-                and (session := transaction.user()) is not None
-            ):
+            is_guest = transaction is not own and own.owner is None
+            if is_guest and (session := transaction.user()) is not None:
                 event.listen(session, "after_commit", _after_guest_commit)
             transaction.after_end(partial(self._after_end, transaction))
         entry = Entry(self.savepoints.step())

@@ -101,7 +101,7 @@ class Write:
         statement = self.statement
         if (column := self._column(name)) is None:
             return [UNKNOWN]
-        reader = _Reader(statement, column, self._parameters)
+        reader = _Reader(statement, statement.table, column, self._parameters)
         try:
             if isinstance(statement, sa.Insert):
                 return reader.inserted() + reader.overwritten(self._conflict_updates)
@@ -127,15 +127,11 @@ class Write:
             sources = [[column, *self._new_values(column)] for column in columns]
         rows = self._select([each for source in sources for each in source], lock=lock)
         values = iter(zip(*rows, strict=True))
-        return [
-            [value for _ in source for value in next(values, ())]
-            + [
-                value
-                for value in known
-                if value is not UNKNOWN and isinstance(statement, sa.Update)
-            ]
-            for source, known in zip(sources, found, strict=True)
-        ]
+        queried = [[value for _ in source for value in next(values, ())] for source in sources]
+        if isinstance(statement, sa.Update):
+            for column_values, known in zip(queried, found, strict=True):
+                column_values.extend(value for value in known if value is not UNKNOWN)
+        return queried
 
     def _new_values(self, column: Any) -> list[Any]:
         """Return the SQL expression that an UPDATE assigns to a column, if it does."""
@@ -199,16 +195,14 @@ def _is_sql(value: Any) -> bool:
     return isinstance(value, sa.ClauseElement) or hasattr(value, "__clause_element__")
 
 
+@dataclass(eq=False, repr=False)
 class _Reader:
     """Finds the values of one column in the clauses of a statement."""
 
-    def __init__(
-        self, statement: Any, column: Any, parameters: Sequence[Mapping[str, Any]]
-    ) -> None:
-        self._statement = statement
-        self._table = statement.table
-        self._column = column
-        self._parameters = parameters
+    _statement: Any
+    _table: Any
+    _column: Any
+    _parameters: Sequence[Mapping[str, Any]]
 
     def inserted(self) -> list[Any]:
         """Return the values of the new rows."""
@@ -304,10 +298,8 @@ class _Reader:
         return any(self._column.key not in key and key <= given for key in self._unique_keys())
 
     def _unique_keys(self) -> Iterator[set[str]]:
-        for each in (
-            *getattr(self._table, "constraints", ()),
-            *getattr(self._table, "indexes", ()),
-        ):
+        table = self._table
+        for each in (*getattr(table, "constraints", ()), *getattr(table, "indexes", ())):
             is_constraint = isinstance(each, sa.PrimaryKeyConstraint | sa.UniqueConstraint)
             if (is_constraint or getattr(each, "unique", False)) and each.columns:
                 yield {column.key for column in each.columns}

@@ -100,11 +100,10 @@ class _Work:
         if is_incomplete(items) and getattr(write.statement, "whereclause", None) is not None:
             (items,) = write.queried([tables.item.name])
         entry = self._ledger.add(self._connection, self._follower)
-        entry.moves.counted = {None} if is_incomplete(items) else self._items(items)
+        counted: set[Any] = {None} if is_incomplete(items) else self._items(items)
+        entry.moves.counted = counted
         edited = self._account.edited  # A page may have loaded their counts since.
-        entry.changed = (
-            edited if None in entry.moves.counted else edited & entry.moves.counted
-        ) - {None}
+        entry.changed = (edited if None in counted else edited & counted) - {None}
         taken = self._account.taken
         before = lock_items(self._connection, tables, taken.keys() & entry.changed)
         yield
@@ -238,9 +237,8 @@ class _Work:
         yield
         # Only a flush is certain to delete the rows that it names. Their likes must not block it.
         if write.is_flush:
-            self._account.note_deleted(
-                (like for like in reported if like[1] is not None), entry.step
-            )
+            gone_likes = (like for like in reported if like[1] is not None)
+            self._account.note_deleted(gone_likes, entry.step)
             call_hook(self._connection, tables, [], self._remove_items(entry, own_items))
             self._remove_users(entry, own_users, liked)
             entry.moves.replaced |= own_items
