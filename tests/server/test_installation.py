@@ -13,8 +13,8 @@ from fencepost._core.commands import parse_map
 from fencepost.cli import main
 from fencepost.server import installation, start, supervisor
 from fencepost.server.launcher import start_for_tests
-from fencepost.testing.models.likes import ModelLikes
 from server.conftest import assert_stopped
+from support.model_likes import ModelLikes
 
 
 def crash(data):

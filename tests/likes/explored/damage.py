@@ -25,7 +25,7 @@ from fencepost.testing import (
     flush_all,
     tick,
 )
-from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow, read_through
+from fencepost.testing.lab.designs.likes import read_through
 from likes.explored import cached
 from likes.explored.world import (
     EPOCH,
@@ -39,6 +39,7 @@ from likes.explored.world import (
     explored,
     with_invariant,
 )
+from support.model_likes import ItemRow, ModelLikes, ShardRow
 from support.worlds.likes import knowing
 
 OVER = ShardEpoch(str(EPOCH - 1), IDENTITY, "2")

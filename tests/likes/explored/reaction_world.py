@@ -16,9 +16,9 @@ from fencepost.likes.records import change_in, new_snapshot
 from fencepost.likes.scripts import Done, Same
 from fencepost.likes.store import Committed
 from fencepost.testing import Cell
-from fencepost.testing.models.likes import ItemRow, ModelLikes
 from likes.explored import cached
 from likes.explored.world import FENCE, IDENTITY, LikesWorld, Truth, with_invariant
+from support.model_likes import ItemRow, ModelLikes
 
 KINDS = "abc"
 

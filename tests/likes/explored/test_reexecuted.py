@@ -25,9 +25,9 @@ from fencepost.likes.protocol.shard import Shard
 from fencepost.likes.scripts import Done, Scripts
 from fencepost.likes.store import ShardId
 from fencepost.testing import Cell, Scenario, ScratchServer, SimPort, View, explore, reexecute
-from fencepost.testing.models.likes import ModelLikes
 from likes.explored import cached
 from likes.explored.world import EPOCH, SCRIPTS, without
+from support.model_likes import ModelLikes
 from support.worlds.likes import TABLES, activities, knowing, likes_table, metadata
 
 KEYS = like_shard("t", "n", 0)

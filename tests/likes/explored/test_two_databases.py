@@ -14,8 +14,8 @@ from fencepost.journal.protocol import ShardId, open_now, open_shard
 from fencepost.likes.protocol import flush, state
 from fencepost.likes.protocol.shard import Shard
 from fencepost.testing import Faults, Scenario, explore
-from fencepost.testing.models.likes import ModelLikes
 from support.explore import clean, found, mutate_script
+from support.model_likes import ModelLikes
 from support.tuned import Tuned
 
 

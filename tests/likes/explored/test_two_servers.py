@@ -17,8 +17,8 @@ from fencepost.likes.protocol.shard import LoadRequest, Shard
 from fencepost.likes.records import new_dead_letter
 from fencepost.likes.scripts import SCRIPTS
 from fencepost.testing import Scenario, explore
-from fencepost.testing.models.likes import ModelLikes
 from support.explore import clean, found, mutate
+from support.model_likes import ModelLikes
 from support.tuned import Tuned
 
 

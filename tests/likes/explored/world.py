@@ -30,9 +30,10 @@ from fencepost.likes.records import state_in
 from fencepost.likes.scripts import SCRIPTS, Done, Same, Scripts
 from fencepost.likes.store import Committed, ItemBatch, ShardId, Statuses, StatusRequest
 from fencepost.testing import Cell, Faults, Move, Scenario, SimPort, View
-from fencepost.testing.models.likes import ItemRow, ModelLikes, ShardRow, read_through
+from fencepost.testing.lab.designs.likes import read_through
 from fencepost.testing.sim.scenario import Check, Observer
 from likes.explored import cached
+from support.model_likes import ItemRow, ModelLikes, ShardRow
 from support.tuned import Tuned
 from support.worlds.likes import flush_due, knowing
 

@@ -10,7 +10,7 @@ from sqlalchemy import delete, update
 from fencepost.errors import OutcomeUnknown, UnknownItem
 from fencepost.likes.protocol import lifecycle
 from fencepost.likes.protocol.state import LikeStatus, set_like
-from fencepost.testing.models.likes import read_through as status
+from fencepost.testing.lab.designs.likes import read_through as status
 from likes.races.common_design import CommonDesign
 from likes.races.schedules import CANCELLING, JOURNALLING, READ_LIKERS, r41, r42, warmed
 from support.worlds.likes import (

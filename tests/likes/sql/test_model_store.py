@@ -14,8 +14,8 @@ from sqlalchemy.pool import StaticPool
 
 from fencepost.likes import SqlLikes
 from fencepost.likes.store import Change, Committed, DeadLetter, Inspected, ItemBatch, ShardId
-from fencepost.testing.models.likes import ModelLikes
 from likes.explored.world import RejectsUser3
+from support.model_likes import ModelLikes
 
 metadata = MetaData()
 items_table = Table(

@@ -48,7 +48,7 @@ from fencepost.likes.store import LikeStore, ShardId
 from fencepost.port import Port
 from fencepost.sql.types import TIMESTAMP, exact_string
 from fencepost.testing import Play, PlayError, SimPort
-from fencepost.testing.models.likes import load_with_likers, read_through
+from fencepost.testing.lab.designs.likes import load_with_likers, read_through
 from support.tuned import Tuned
 
 Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
