@@ -3,8 +3,6 @@
 # ruff: noqa: SLF001
 
 import asyncio
-
-# ruff: noqa: SLF001
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping

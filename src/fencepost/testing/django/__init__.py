@@ -29,7 +29,7 @@ from fencepost.integrations.django.cache.transition import OldCache
 from fencepost.integrations.django.management import children
 from fencepost.integrations.django.orm import like_deletions
 from fencepost.testing.attach import attach, restorer, server_of
-from fencepost.testing.django.shared import spare_own_keys
+from fencepost.testing.django import shared
 from fencepost.testing.scratch import ScratchServer
 from fencepost.testing.shared import SharedServer, is_configured
 
@@ -150,12 +150,11 @@ class Isolation:
         aliases = locations.old_caches() | on_own_server | self._moved_caches
         server = self._server
         if isinstance(server, SharedServer):
-            from fencepost.testing.django.shared import foreign_caches, replace_later_caches
-
-            aliases |= foreign_caches()
-            self._stack.enter_context(replace_later_caches(server.prefix, self._local_caches))
+            aliases |= shared.foreign_caches()
+            replacing = shared.replace_later_caches(server.prefix, self._local_caches)
+            self._stack.enter_context(replacing)
         else:
-            self._stack.enter_context(spare_own_keys(server.url, _namespaces))
+            self._stack.enter_context(shared.spare_own_keys(server.url, _namespaces))
         moved = {}
         for alias in sorted(aliases):
             if (config := settings.CACHES.get(alias)) is None:
@@ -220,9 +219,7 @@ def _open_server(address: str) -> contextlib.AbstractContextManager[Any]:
         return contextlib.nullcontext(SimpleNamespace(url=address))
     if not is_configured():
         return ScratchServer()
-    from fencepost.testing.django.shared import confine_backends
-
-    confine_backends()
+    shared.confine_backends()
     return SharedServer(address)
 
 
