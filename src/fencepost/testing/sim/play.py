@@ -1,13 +1,11 @@
 """Run several protocols on a real server in a scripted interleaving."""
 
-from collections.abc import Callable, Coroutine
 from typing import Any
 
 from fencepost._core.port import Port, run_sync
 from fencepost.errors import OutcomeUnknown, Unavailable
 from fencepost.testing.sim.port import SimPort, Step, proceed
-
-Actor = Callable[[SimPort], Coroutine[Any, Any, Any]]
+from fencepost.testing.sim.scenario import Actor
 
 
 class PlayError(AssertionError):
@@ -15,7 +13,7 @@ class PlayError(AssertionError):
 
 
 class _RunningActor:
-    """An actor's coroutine, its pending step and its outcome."""
+    """An actor's coroutine, its outcome, and its pending step, which is None once it has ended."""
 
     def __init__(self, name: str, actor: Actor) -> None:
         self.io = SimPort(name)
@@ -23,16 +21,15 @@ class _RunningActor:
         self.step: Step | None = None
         self.result: Any = None
         self.error: BaseException | None = None
-        self.ended = False
-        self.advance(None, None)
+        self.advance(None)
 
-    def advance(self, value: Any, error: BaseException | None) -> None:
+    def advance(self, answer: Any) -> None:
         try:
-            self.step = proceed(self.coroutine, value if error is None else error)
+            self.step = proceed(self.coroutine, answer)
         except StopIteration as stop:
-            self.step, self.ended, self.result = None, True, stop.value
+            self.step, self.result = None, stop.value
         except Exception as raised:
-            self.step, self.ended, self.error = None, True, raised
+            self.step, self.error = None, raised
 
 
 class Play:
@@ -80,44 +77,41 @@ class Play:
                 )
             if label == "crash":
                 running.coroutine.close()
-                running.step, running.ended = None, True
+                running.step = None
                 self.steps.append(action)
-                continue
-            while label == "*" and running.step is not None:
-                self._take(running, running.step, "")
-            if label == "*":
-                continue
-            if running.step is None:
+            elif label == "*":
+                while running.step is not None:
+                    self._take(running, running.step, "")
+            elif running.step is None:
                 raise PlayError(
                     f"{action}: {name} has ended ({running.error or running.result!r}); steps so far: {self}"
                 )
-            if running.step.label != label:
+            elif running.step.label != label:
                 raise PlayError(
                     f"{action}: {name} waits at {running.step.label!r}; steps so far: {self}"
                 )
-            self._take(running, running.step, fault)
+            else:
+                self._take(running, running.step, fault)
 
     def _take(self, running: _RunningActor, step: Step, fault: str) -> None:
         self.steps.append(f"{running.io.name}.{step.label}{'!' + fault if fault else ''}")
         if fault == "cut":
-            running.advance(None, Unavailable("injected fault: the request was not sent"))
+            running.advance(Unavailable("injected fault: the request was not sent"))
             return
         if fault == "dropped":
-            running.advance(None, OutcomeUnknown("injected fault: the request was dropped"))
+            running.advance(OutcomeUnknown("injected fault: the request was dropped"))
             return
         try:
             value = self._perform(step)
         except Exception as error:
-            running.advance(None, error)
+            running.advance(error)
             return
         if fault == "lost":
-            running.advance(None, OutcomeUnknown("injected fault: the reply was lost"))
-        elif fault == "resent":
-            return
-        elif fault:
+            running.advance(OutcomeUnknown("injected fault: the reply was lost"))
+        elif not fault:
+            running.advance(value)
+        elif fault != "resent":
             raise PlayError(f"unknown fault {fault!r}; use lost, dropped, resent or cut")
-        else:
-            running.advance(value, None)
 
     def _perform(self, step: Step) -> Any:
         match step.kind:
@@ -149,7 +143,7 @@ class Play:
             PlayError: The actor has not finished.
         """
         running = self._actors[actor]
-        if not running.ended:
+        if running.step is not None:
             raise PlayError(
                 f"{actor} has not ended and waits at {self.waits_at(actor)!r}; steps so far: {self}"
             )
