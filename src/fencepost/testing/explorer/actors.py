@@ -105,8 +105,7 @@ class ActorStates:
 
     def outcome_of(self, value: Any, raw: bool = False) -> int:
         """Return the id of a raw reply, a function's result or an exception."""
-        is_reply = raw and not isinstance(value, BaseException)
-        key = frozen(value) if is_reply else self._freeze(value)
+        key = frozen(value) if raw else self._freeze(value)
         return self._outcomes.id_of((raw, key), (raw, value))
 
     def value(self, outcome: int) -> Any:

@@ -19,6 +19,8 @@ from fencepost.testing.sim.world import ServerState, View, restore
 from fencepost.wire.resp import NotPrimary
 
 _HEAL_STEPS = 10_000
+World = tuple[int, ...]
+"""The ids of the server and cell states, and the number of faults left."""
 
 
 class Transition(NamedTuple):
@@ -43,9 +45,8 @@ class Engine:
         self._cells = Interned[tuple[Any, ...]]()
         self._applied: dict[tuple[int, Hashable], tuple[int, int]] = {}
         self._called: dict[tuple[int, Hashable], tuple[int, int]] = {}
-        self._transitions: dict[tuple[int, ...], dict[int, tuple[Transition, ...]]] = defaultdict(
-            dict
-        )
+        self.known: dict[World, dict[int, tuple[Transition, ...]]] = defaultdict(dict)
+        """The memoized transitions from each world, by actor state."""
         self._violations: dict[tuple[int, int], str] = {}
         state = scenario.server
         for command in scenario.setup:
@@ -56,18 +57,14 @@ class Engine:
         self.initial_cells = self._current_cells()
         self.initial_actors = self.actors.start()
 
-    def transitions(self, world: tuple[int, ...], actor: int) -> tuple[Transition, ...]:
+    def transitions(self, world: World, actor: int) -> tuple[Transition, ...]:
         """Return an actor's transitions from (server, cells, faults), including failures."""
-        known = self.known_transitions(world)
+        known = self.known[world]
         found = known.get(actor)
         if found is None:
             server, cells, faults = world
             found = known[actor] = tuple(self._compute_transitions(server, cells, faults, actor))
         return found
-
-    def known_transitions(self, world: tuple[int, ...]) -> dict[int, tuple[Transition, ...]]:
-        """Return the memoized transitions from (server, cells, faults), by actor state."""
-        return self._transitions[world]
 
     def _compute_transitions(
         self, server: int, cells: int, faults: int, actor: int

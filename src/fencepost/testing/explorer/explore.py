@@ -1,6 +1,5 @@
 """Explore a scenario as a state graph, or replay one of its schedules."""
 
-import contextlib
 import dataclasses
 import importlib.util
 import inspect
@@ -15,17 +14,10 @@ from typing import Any
 
 from fencepost._serialization.hints import lazy_signature, resolve_hints
 from fencepost.errors import Refused
+from fencepost.testing.explorer import report
 from fencepost.testing.explorer.engine import Engine
 from fencepost.testing.explorer.graph import Graph
 from fencepost.testing.explorer.reexecute import Reexecution
-from fencepost.testing.explorer.report import (
-    Finding,
-    Found,
-    ProgressCallback,
-    ProgressReporter,
-    Report,
-    shortest_finding,
-)
 from fencepost.testing.explorer.sandbox import Sandbox
 from fencepost.testing.scratch import ScratchServer, use_server
 from fencepost.testing.sim.scenario import Scenario
@@ -50,14 +42,8 @@ class Replayed:
         """Raise ``Found`` if the schedule led to a violation. Otherwise return this object."""
         __tracebackhide__ = True
         if self.violation:
-            raise Found(str(Finding(self.violation, self.schedule, self.view)))
+            raise report.Found(str(report.Finding(self.violation, self.schedule, self.view)))
         return self
-
-
-@contextlib.contextmanager
-def _engine(scenario: Scenario, server: ScratchServer | str | None) -> Iterator[Engine]:
-    with use_server(server) as scratch, restoring(scenario.cells):
-        yield Engine(scenario, Sandbox(scratch.port))
 
 
 def explore(
@@ -68,8 +54,8 @@ def explore(
     walks: int = 0,
     seed: int = 0,
     endings: bool = False,
-    progress: ProgressCallback | None = None,
-) -> Report:
+    progress: report.ProgressCallback | None = None,
+) -> report.Report:
     """Run a scenario in every interleaving and report the shortest one that fails a check.
 
     The search visits each combined state of the server, the cells and the actors once.
@@ -92,34 +78,38 @@ def explore(
         UndeclaredKey: A script accessed a key that is not in its ``KEYS``.
         Refused: The server is not empty.
     """
-    with _engine(scenario, server) as engine:
-        graph = Graph(engine, limit)
-        report = graph.search(endings, progress)
-        if report.finding is not None or not walks or report.complete:
-            return report
-        return _random_walks(graph, report, walks, seed, progress)
+    with use_server(server) as scratch, restoring(scenario.cells):
+        graph = Graph(Engine(scenario, Sandbox(scratch.port)), limit)
+        result = graph.search(endings, progress)
+        if result.finding is not None or not walks or result.complete:
+            return result
+        return _random_walks(graph, result, walks, seed, progress)
 
 
 def _random_walks(
-    graph: Graph, report: Report, walks: int, seed: int, progress: ProgressCallback | None
-) -> Report:
+    graph: Graph,
+    base: report.Report,
+    walks: int,
+    seed: int,
+    progress: report.ProgressCallback | None,
+) -> report.Report:
     rng, finding, done = random.Random(seed), None, 0
-    reporter = ProgressReporter(progress, "walks", walks)
+    reporter = report.ProgressReporter(progress, "walks", walks)
     while done < walks and finding is None:
         done += 1
         if reporter.due(done == walks):
             reporter.report(schedules=done)
         actions, message = graph.walk(rng)
         if message:
-            finding = shortest_finding(actions, graph.follow)
+            finding = report.shortest_finding(actions, graph.follow)
     return dataclasses.replace(
-        report,
+        base,
         search="graph, then walks",
         schedules=done,
         transitions=graph.transitions,
-        bounded_by=f"{report.bounded_by}; then {done:,} random walks, seed {seed}",
-        is_cut_short=report.is_cut_short and report.states <= graph.limit,  # No run terminates.
-        seconds=report.seconds + reporter.seconds,
+        bounded_by=f"{base.bounded_by}; then {done:,} random walks, seed {seed}",
+        is_cut_short=base.is_cut_short and base.states <= graph.limit,  # No run terminates.
+        seconds=base.seconds + reporter.seconds,
         asked=graph.engine.sandbox.calls,
         finding=finding,
     )
@@ -146,14 +136,12 @@ def replay(
     Raises:
         PlayError: The schedule names a step that cannot run next.
     """
-    actions = schedule.split()
-    if live:
-        with use_server(server) as scratch, restoring(scenario.cells):
-            search = Reexecution(scenario, scratch, limit=1)
-            executed, violation, view = search.follow(actions, strict=True)
-    else:
-        with _engine(scenario, server) as engine:
-            executed, violation, view = Graph(engine, limit=0).follow(actions, strict=True)
+    with use_server(server) as scratch, restoring(scenario.cells):
+        if live:
+            follow = Reexecution(scenario, scratch, limit=1).follow
+        else:
+            follow = Graph(Engine(scenario, Sandbox(scratch.port)), limit=0).follow
+        executed, violation, view = follow(schedule.split(), strict=True)
     return Replayed(" ".join(executed), violation, view)
 
 
@@ -205,13 +193,9 @@ def _is_factory(function: Callable[..., Any], module: ModuleType) -> bool:
     if function.__module__ != module.__name__ or function.__name__.startswith("_"):
         return False
     signature = lazy_signature(function)
-    optional = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    needed = [
-        parameter
-        for parameter in signature.parameters.values()
-        if parameter.default is parameter.empty and parameter.kind not in optional
-    ]
-    if needed:
+    try:
+        signature.bind()
+    except TypeError:  # It requires an argument.
         return False
     written = getattr(signature.return_annotation, "__forward_arg__", signature.return_annotation)
     return written == "Scenario" or resolve_hints(function).get("return") is Scenario

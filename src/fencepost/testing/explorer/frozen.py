@@ -33,12 +33,10 @@ class Freezer:
 
     def _freeze(self, value: Any, ancestors: tuple[int, ...]) -> Hashable:
         kind: Any = type(value)
-        if kind in _PLAIN:
+        if kind in _PLAIN or isinstance(value, (type, enum.Enum)):
             return cast("Hashable", value)
         if kind is bool or kind is float:
             return (kind, value)
-        if isinstance(value, (type, enum.Enum)):
-            return cast("Hashable", value)
         if kind is types.FunctionType and value.__closure__ is None and value.__defaults__ is None:
             return cast("Hashable", value.__code__)
         if id(value) in ancestors:

@@ -100,7 +100,7 @@ class Graph:
         # This is the hot loop. Transitions depend only on `world` and the actor's own state.
         found: list[tuple[str, Node]] = []
         world = node[:_PREEMPTIONS]
-        known = self.engine.known_transitions(world)
+        known = self.engine.known[world]
         switch = node[_PREEMPTIONS]
         for index in range(_ACTORS, len(node)):
             actor = node[index]
@@ -152,8 +152,7 @@ class Graph:
         return ""
 
     def _ended(self, node: Node) -> bool:
-        waiting = self.engine.actors.waiting
-        return waiting.isdisjoint(node[_ACTORS:])
+        return self.engine.actors.waiting.isdisjoint(node[_ACTORS:])
 
     def view(self, node: Node) -> View:
         return self.engine.view(node[_SERVER], node[_CELLS], node[_ACTORS:])

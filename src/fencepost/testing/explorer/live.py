@@ -141,17 +141,16 @@ class Run:
     def options(self) -> list[Option]:
         """Return the enabled steps and events, in the scenario's order."""
         found: list[Option] = []
-        state: ServerState | None = None
         for actor in list(self.actors.values()):
             if actor.move is not None:
                 if actor.remaining:
-                    state = state or self.read()
-                    found += self._event_options(actor, actor.move, state)
+                    found += self._event_options(actor, actor.move)
             elif actor.step is not None:
                 found += self._steps(actor, actor.step)
         return found
 
-    def _event_options(self, actor: LiveActor, move: Move, state: ServerState) -> Iterator[Option]:
+    def _event_options(self, actor: LiveActor, move: Move) -> Iterator[Option]:
+        state = self.read()
         for action, target, memory in move.choices(state, actor.memory):
             if target[1:] != state[1:]:
                 raise Refused(
