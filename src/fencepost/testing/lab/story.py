@@ -14,7 +14,6 @@ from sqlalchemy.pool import StaticPool
 
 from fencepost.client import Client
 from fencepost.likes import SqlLikes
-from fencepost.testing.proxy import Proxy
 from fencepost.testing.sim.play import Play
 from fencepost.testing.sim.port import Step
 from fencepost.testing.sim.scenario import Actor
@@ -70,11 +69,6 @@ class Stage(contextlib.ExitStack):
     def redis(self) -> Any:
         """A redis-py client with default settings and decoded replies."""
         return self.keep(redis.Redis.from_url(self.url, decode_responses=True))
-
-    @cached_property
-    def proxy(self) -> Proxy:
-        """A fault-injecting proxy in front of the server."""
-        return self.enter_context(Proxy(self.url))
 
     def keep[ResourceT: _Closeable](self, resource: ResourceT) -> ResourceT:
         """Return ``resource``, and close it when the stage closes."""

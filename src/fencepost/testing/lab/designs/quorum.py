@@ -85,10 +85,7 @@ class BaselineQuorum(Design):
             """A server restarts without its data."""
             self.redis.delete(self.locks[server], self.counters[server])
 
-        async def actor(io: SimPort) -> None:
-            await io.call(empty)
-
-        return actor
+        return lambda io: io.call(empty)
 
     def picture(self) -> dict[str, str]:
         votes = [self.redis.get(lock) or "–" for lock in self.locks]

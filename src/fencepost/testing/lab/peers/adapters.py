@@ -6,8 +6,10 @@ library only when needed.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -51,17 +53,12 @@ class Cashews:
         await self.cache.delete(f"b:{key}")
 
 
-class AioCache:
-    """``RedLock`` around get and set, as its documentation shows."""
+class Locked:
+    """Base class for async libraries in which the application puts a lock around get and set."""
 
-    def __init__(self, path: str, ttl: float, lease: float) -> None:
-        redis: Any = import_module("redis.asyncio")
-        aiocache: Any = import_module("aiocache")
-        serializers: Any = import_module("aiocache.serializers")
-        self.cache = aiocache.RedisCache(serializer=serializers.JsonSerializer())
-        self.cache.client = redis.Redis(unix_socket_path=path, max_connections=10_000)
-        self.ttl, self.lease = ttl, lease
-        self.red_lock: Any = import_module("aiocache.lock").RedLock
+    cache: Any
+    lock: Callable[[str], AbstractAsyncContextManager[object]]
+    store: Callable[[str, Any], Awaitable[object]]
 
     async def open(self) -> None:
         pass
@@ -70,11 +67,11 @@ class AioCache:
         value = await self.cache.get(key)
         if value is not None:
             return value
-        async with self.red_lock(self.cache, key, lease=self.lease):
+        async with self.lock(key):
             value = await self.cache.get(key)
             if value is None:
                 value = await load()
-                await self.cache.set(key, value, ttl=self.ttl)
+                await self.store(key, value)
         return value
 
     async def peek(self, key: str) -> Any:
@@ -84,35 +81,29 @@ class AioCache:
         await self.cache.delete(key)
 
 
-class RedisPy:
+class AioCache(Locked):
+    """``RedLock`` around get and set, as its documentation shows."""
+
+    def __init__(self, path: str, ttl: float, lease: float) -> None:
+        redis: Any = import_module("redis.asyncio")
+        aiocache: Any = import_module("aiocache")
+        serializers: Any = import_module("aiocache.serializers")
+        self.cache = aiocache.RedisCache(serializer=serializers.JsonSerializer())
+        self.cache.client = redis.Redis(unix_socket_path=path, max_connections=10_000)
+        self.lock = partial(import_module("aiocache.lock").RedLock, self.cache, lease=lease)
+        self.store = partial(self.cache.set, ttl=ttl)
+
+
+class RedisPy(Locked):
     """redis-py's own ``Lock`` around get and set."""
 
     def __init__(self, path: str, ttl: float, lease: float) -> None:
         redis: Any = import_module("redis.asyncio")
-        self.client = redis.Redis(
+        self.cache = redis.Redis(
             unix_socket_path=path, max_connections=10_000, decode_responses=True
         )
-        self.ttl, self.lease = int(ttl), lease
-
-    async def open(self) -> None:
-        pass
-
-    async def get(self, key: str, load: Load) -> Any:
-        value = await self.client.get(key)
-        if value is not None:
-            return value
-        async with self.client.lock(f"lock:{key}", timeout=self.lease):
-            value = await self.client.get(key)
-            if value is None:
-                value = await load()
-                await self.client.set(key, value, ex=self.ttl)
-        return value
-
-    async def peek(self, key: str) -> Any:
-        return await self.client.get(key)
-
-    async def forget(self, key: str) -> None:
-        await self.client.delete(key)
+        self.lock = lambda key: self.cache.lock(f"lock:{key}", timeout=lease)
+        self.store = partial(self.cache.set, ex=int(ttl))
 
 
 class Threaded(ABC):
@@ -180,8 +171,7 @@ class DjangoRedis(Threaded):
             "LOCATION": f"unix://{path}",
             "OPTIONS": options,
         }
-        if not conf.settings.configured:
-            conf.settings.configure(CACHES={"default": backend})
+        conf.settings.configure(CACHES={"default": backend})
         self.cache: Any = import_module("django.core.cache").cache
         self.ttl, self.lease = ttl, lease
 

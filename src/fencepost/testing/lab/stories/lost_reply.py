@@ -11,6 +11,7 @@ from fencepost.client import Client
 from fencepost.errors import OutcomeUnknown
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.story import Scene, Stage, Story, Verdict, fix, ours, usual, verdict
+from fencepost.testing.proxy import Proxy
 from fencepost.testing.sim.play import Play
 from fencepost.testing.sim.port import SimPort
 
@@ -23,7 +24,7 @@ class Counter(Design):
     def __init__(self, stage: Stage) -> None:
         super().__init__(stage)
         self.key = f"{stage.namespace}:count"
-        self.proxy = stage.proxy
+        self.proxy = stage.enter_context(Proxy(stage.url))
 
     def cut_reply(self) -> None:
         """The connection will break before the next increment's reply arrives."""
