@@ -19,13 +19,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from fencepost._core.iterables import grouped
 
-class _Unknown:
-    def __repr__(self) -> str:
-        return "UNKNOWN"
-
-
-UNKNOWN: Final = _Unknown()
+UNKNOWN: Final = sentinel("UNKNOWN")
 """The result of a call whose reply was lost. The call is applied at most once."""
 
 _NEVER: Final = float("inf")
@@ -134,10 +130,7 @@ def check(calls: Iterable[Timed], model: Model[Any]) -> Impossible | None:
     Returns:
         None if the history is linearizable, otherwise the first violation.
     """
-    by_key: dict[Hashable, list[Timed]] = {}
-    for call in calls:
-        by_key.setdefault(call.key, []).append(call)
-    for key, key_calls in by_key.items():
+    for key, key_calls in grouped((call.key, call) for call in calls).items():
         ordered = tuple(sorted(key_calls, key=lambda call: call.begun))
         longest = _search(ordered, model)
         if longest is not None:

@@ -17,7 +17,7 @@ import tempfile
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Literal, Self
 from urllib.parse import quote
@@ -97,11 +97,8 @@ class LoopThread(ABC):
         self._loop.close()
         shutil.rmtree(self._home, ignore_errors=True)
 
-    def _run(self, work: Awaitable[None]) -> None:
-        async def main() -> None:
-            await work
-
-        asyncio.run_coroutine_threadsafe(main(), self._loop).result(WAIT_TIMEOUT)
+    def _run(self, work: Coroutine[Any, Any, None]) -> None:
+        asyncio.run_coroutine_threadsafe(work, self._loop).result(WAIT_TIMEOUT)
 
     async def _listen(self) -> None:
         if self._tcp:

@@ -75,9 +75,7 @@ class Rows:
     """
 
     def __init__(self, rows: Mapping[str, Hashable]) -> None:
-        self.state = Database(
-            tuple(sorted((key, Version(1, value)) for key, value in rows.items()))
-        )
+        self.state = Database(_sorted({key: Version(1, value) for key, value in rows.items()}))
 
     @property
     def values(self) -> dict[str, Any]:
