@@ -107,6 +107,10 @@ class Problem(Exception):
     def remedy(self) -> str:
         return self.advice or self.kind.remedy
 
+    def by_field(self) -> dict[str, str]:
+        """Return a validation problem's messages by field name."""
+        return {error["field"]: error["message"] for error in self.extra.get("errors", ())}
+
     def response(self) -> JSONResponse:
         body = {
             "type": f"/problems/{self.slug}",

@@ -9,6 +9,7 @@ retry or a stale page does no harm.
 import asyncio
 import hashlib
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -25,28 +26,19 @@ from starlette.responses import Response
 from fencepost.campus.api.monitoring import hot_report
 from fencepost.campus.domain.activities import Activity, EditConflict, ScheduleCursor, digest
 from fencepost.campus.domain.bookings import Member, optional
-from fencepost.campus.problems import KINDS, Problem, to_problem
+from fencepost.campus.problems import KINDS, Problem, invalid, to_problem
 from fencepost.campus.service import Card, Page
 from fencepost.campus.web import forms, fragments, render
 from fencepost.campus.web.paths import local_page, root, route_path
-from fencepost.campus.web.request import (
-    BOARD,
-    ListPosition,
-    Visit,
-    ask_for_name,
-    by_field,
-    load_visit,
-    read_activity_form,
-    redirect,
-    require_access,
-    require_existing_times,
-)
+from fencepost.campus.web.request import BOARD, ListPosition, Visit, redirect
 from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import LikeStatus
 
 _CONFLICT: Final = "this has meanwhile been changed to “{}”. Save again to replace it with yours"
 _TIMES: Final = ("starts_at", "ends_at")
 _PUBLIC_PAGE: Final = re.compile(r"/(activities/\d+)?([?#]|$)")
+_INTEGER: Final = re.compile(r"[0-9]{1,18}")
+_TABS_AND_BREAKS: Final = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
 PAGE_SIZE: Final = 10
 PULSE_MAX: Final = 200
 SIGN_IN_REASONS: Final = {  # These appear in the form, because a phone scrolls past the notices.
@@ -120,7 +112,7 @@ async def home(request: Request) -> Response:
     """Show the board or the visitor's likes."""
     position = ListPosition.read(request.query_params, route_path(request.scope))
     next_page = request.query_params.get("next")  # A guest asks for the sign-in form with it.
-    visit = load_visit(request, public=position.path == "/" and next_page is None)
+    visit = Visit.load(request, public=position.path == "/" and next_page is None)
     if next_page and visit.name and visit.may_read:
         # Another tab has signed in, or somebody has shared this address.
         return redirect(request, local_page(next_page) or "/", with_notice=False)
@@ -129,7 +121,7 @@ async def home(request: Request) -> Response:
 
 async def activity_page(request: Request) -> Response:
     """Show one activity, as a list of one card."""
-    visit = require_access(request, public=True)
+    visit = Visit.require(request, public=True)
     position = ListPosition.of_activity(route_path(request.scope))
     if position is None:
         raise Problem("not-found", "There is no such activity.")
@@ -147,7 +139,7 @@ async def _show(visit: Visit, position: ListPosition) -> Response:
 async def more(request: Request) -> Response:
     """Return the next cards as a fragment, for the "Load more" button."""
     path = route_path(request.scope).removesuffix("more").rstrip("/") or "/"
-    visit = require_access(request, public=path == "/")
+    visit = Visit.require(request, public=path == "/")
     position = ListPosition.read(request.query_params, path)
     feed = await _feed(visit, position)
     return visit.reply("_cards.html", feed=feed, position=position, **await _bookings(visit, feed))
@@ -160,7 +152,7 @@ async def pulse(request: Request) -> Response:
     ``known`` for each notice. A page from before a sign-in or sign-out in another tab is
     reloaded, because it shows the wrong name and its forms no longer work.
     """
-    visit = require_access(request)
+    visit = Visit.require(request)
     page_token = request.headers.get("x-csrf")
     # A browser that rejects cookies would otherwise reload for ever.
     if (
@@ -223,13 +215,13 @@ async def show_gone(visit: Visit) -> Response:
 
 
 async def like(request: Request) -> Response:
-    visit = require_access(request)
+    visit = Visit.require(request)
     form = await visit.form()
     activity_id = forms.path_id(request)
     position = ListPosition.read(form)
     if visit.name is None:
         card_url = position.url(anchor=f"heart-{activity_id}")
-        return ask_for_name(request, "name-first", position, next_page=card_url)
+        return visit.ask_for_name("name-first", position, next_page=card_url)
     if form.get("liked") not in ("0", "1"):
         raise Problem("invalid-input", "liked: must be 0 or 1.")
     try:
@@ -258,7 +250,7 @@ async def _failed_like(visit: Visit, activity_id: int, problem: Problem) -> Resp
 
 
 async def create(request: Request) -> Response:
-    visit = require_access(request)
+    visit = Visit.require(request)
     form = await visit.unchecked_form()
     draft, body = read_activity_form(form)
     # The same activity from the same person is a repeat, also from a page that Back has reloaded.
@@ -271,7 +263,7 @@ async def create(request: Request) -> Response:
         activity = await visit.campus.create(forms.new_activity(body), request_id, organiser)
     except Problem as problem:
         return await render_board(
-            visit, status=problem.status, draft=draft, errors=by_field(problem), problem=problem
+            visit, status=problem.status, draft=draft, errors=problem.by_field(), problem=problem
         )
     if organiser and (identity := visit.session.identity):
         bookings = visit.campus.reservations.bookings
@@ -308,13 +300,13 @@ async def explain(request: Request) -> Response:
 
 async def edit(request: Request) -> Response:
     """Show the edit form (GET) or save it (POST). A form that cannot be saved keeps its text."""
-    visit = require_access(request)
+    visit = Visit.require(request)
     activity_id = forms.path_id(request)
     is_post = request.method == "POST"
     form = await visit.unchecked_form() if is_post else request.query_params
     position = ListPosition.read(form)
     if visit.name is None:
-        return ask_for_name(request, "name-to-edit", position)
+        return visit.ask_for_name("name-to-edit", position)
     draft, body = read_activity_form(form) if is_post else ({}, {})
     shown = {name: form[f"shown_{name}"] for name in forms.FIELDS if f"shown_{name}" in form}
     show_form = partial(
@@ -350,10 +342,33 @@ async def edit(request: Request) -> Response:
     except Problem as problem:
         if not is_post or problem.status >= 500:  # That page offers to send the form again.
             raise
-        return show_form(status=problem.status, errors=by_field(problem), problem=problem)
+        return show_form(status=problem.status, errors=problem.by_field(), problem=problem)
     has_moved = digest(activity.starts_at) != shown.get("starts_at")
     notice = "changed-past" if has_moved and activity.starts_at < datetime.now(UTC) else "changed"
     return await redirect_to_activity(visit, activity, notice, position)
+
+
+def require_existing_times(draft: Mapping[str, str]) -> None:
+    """Raise a 422 problem if the clocks skip the start or the end in an activity form."""
+    skipped = [name for name in ("starts_at", "ends_at") if render.is_skipped(draft.get(name, ""))]
+    if skipped:
+        raise invalid(dict.fromkeys(skipped, forms.SKIPPED_TIME))
+
+
+def read_activity_form(form: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return an activity form's fields as text, and converted for ``new_activity``."""
+    draft = {name: forms.for_display(form.get(name, "")) for name in forms.REQUIRED_FIELDS}
+    for name in ("title", "place"):  # Pasted text can have these, and its author cannot see them.
+        draft[name] = _TABS_AND_BREAKS.sub(" ", draft[name])
+    if "description" in form:
+        draft["description"] = forms.for_display(form["description"])
+    body: dict[str, Any] = {**draft, "starts_at": render.with_zone(draft["starts_at"].strip())}
+    if "ends_at" in form:
+        draft["ends_at"] = form["ends_at"]
+        body["ends_at"] = render.with_zone(form["ends_at"].strip()) or None
+    if _INTEGER.fullmatch(capacity := draft["capacity"].strip()):
+        body["capacity"] = int(capacity)
+    return draft, body
 
 
 def _form_values(activity: Activity) -> dict[str, str]:
@@ -370,12 +385,12 @@ def _form_values(activity: Activity) -> dict[str, str]:
 
 async def delete(request: Request) -> Response:
     """Ask for confirmation (GET) or delete the activity (POST)."""
-    visit = require_access(request)
+    visit = Visit.require(request)
     activity_id = forms.path_id(request)
     form = await visit.form() if request.method == "POST" else request.query_params
     position = ListPosition.read(form)
     if visit.name is None:
-        return ask_for_name(request, "name-to-delete", position)
+        return visit.ask_for_name("name-to-delete", position)
     if request.method != "POST":
         status = (await visit.campus.statuses([activity_id], visit.name)).get(activity_id)
         activity = await _editable(visit, activity_id)
@@ -410,7 +425,7 @@ def has_calendar() -> bool:
 
 async def calendar(request: Request) -> Response:
     """Return the calendar file to anyone who may open the activity's page."""
-    visit = require_access(request, public=True)
+    visit = Visit.require(request, public=True)
     if not has_calendar():
         raise Problem("not-found", "Calendar files need icalendar; install fencepost[campus].")
     from fencepost.campus.web import calendar_file
@@ -428,7 +443,7 @@ async def calendar(request: Request) -> Response:
 
 
 def _require_administrator(request: Request) -> Visit:
-    visit = require_access(request)
+    visit = Visit.require(request)
     # Without a provider, everyone is an administrator and can choose any name.
     if visit.verified_name is None or not visit.is_admin:
         raise Problem(
@@ -485,7 +500,7 @@ async def require_unblocked(visit: Visit) -> None:
 
 async def hot(request: Request) -> Response:
     """Show the ten most requested keys. The page refreshes itself."""
-    visit = require_access(request)
+    visit = Visit.require(request)
     if not visit.is_admin:
         raise Problem("forbidden", "This page is for administrators.")
     report = await hot_report(visit.campus, 10)

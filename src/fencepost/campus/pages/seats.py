@@ -11,22 +11,8 @@ from fencepost.campus.domain.activities import Activity
 from fencepost.campus.domain.bookings import Member
 from fencepost.campus.domain.seats import HELD, TAKEN, ReminderRule
 from fencepost.campus.problems import Problem, invalid
-from fencepost.campus.web import notices, render
-from fencepost.campus.web.forms import (
-    SKIPPED_TIME,
-    optional_text,
-    path_id,
-    reminder_rule,
-    user_name,
-)
-from fencepost.campus.web.request import (
-    ListPosition,
-    Visit,
-    ask_for_name,
-    by_field,
-    redirect,
-    require_access,
-)
+from fencepost.campus.web import forms, notices, render
+from fencepost.campus.web.request import ListPosition, Visit, redirect
 
 NOTICES: Final = {
     "held": "The seat is held for you. Confirm it before the hold expires.",
@@ -46,18 +32,18 @@ _DEFAULT_REMINDER: Final = {"days": "1", "at": "18:00"}
 
 async def seat(request: Request) -> Response:
     """Show the visitor's seat and reminder for an activity (GET), or change them (POST)."""
-    visit = require_access(request)
-    activity_id = path_id(request)
+    visit = Visit.require(request)
+    activity_id = forms.path_id(request)
     form = await visit.form() if request.method == "POST" else request.query_params
     position = ListPosition.read(form)
     if visit.name is None:
-        return ask_for_name(request, "name-for-seat", position)
+        return visit.ask_for_name("name-for-seat", position)
     activity = await visit.campus.activities.require(activity_id)
     if request.method == "POST":
         try:
             notice = await _act(visit, activity, visit.name, form)
         except Problem as problem:
-            errors = by_field(problem)
+            errors = problem.by_field()
             if not errors:
                 raise
             return await _render(
@@ -104,7 +90,7 @@ async def _render(
     if visit.may_edit(activity):
         start = visit.request.query_params.get("start", "")
         holders = await reservations.bookings.holders(
-            activity.id, start and user_name(start, "start"), HOLDERS_PER_PAGE + 1
+            activity.id, start and forms.user_name(start, "start"), HOLDERS_PER_PAGE + 1
         )
     return visit.reply(
         "seat.html",
@@ -167,21 +153,21 @@ def _rule(activity: Activity, form: Mapping[str, str]) -> ReminderRule:
     """Read a reminder in the campus's time zone from the form. It must be in the future."""
     days = form.get("days", "")
     fields: dict[str, Any] = {"days": int(days) if days.isdecimal() and len(days) < 3 else days}
-    rule = reminder_rule({**fields, "at": form.get("at", ""), "zone": str(render.zone())})
+    rule = forms.reminder_rule({**fields, "at": form.get("at", ""), "zone": str(render.zone())})
     if rule.due(activity.starts_at) <= datetime.now(UTC):
         raise invalid({"at": "that time has passed; choose a later one"})
     day = activity.starts_at.astimezone(render.zone()).date() - timedelta(days=rule.days)
     if render.is_skipped(f"{day}T{rule.at}"):
-        raise invalid({"at": SKIPPED_TIME})
+        raise invalid({"at": forms.SKIPPED_TIME})
     return rule
 
 
 async def seats(request: Request) -> Response:
     """List the visitor's seats, pending reminders and delivered reminders."""
-    visit = require_access(request)
+    visit = Visit.require(request)
     position = ListPosition("/seats")
     if visit.name is None:
-        return ask_for_name(request, "name-for-seat")
+        return visit.ask_for_name("name-for-seat")
     now = datetime.now(UTC)
     reserved = await visit.campus.reservations.seats_of(visit.name)
     begins = {row.id: row.starts_at for row in reserved if row.starts_at > now}
@@ -202,15 +188,15 @@ async def seats(request: Request) -> Response:
 
 async def dismiss(request: Request) -> Response:
     """Remove the visitor's notice about a changed or deleted activity."""
-    visit = require_access(request)
+    visit = Visit.require(request)
     form = await visit.form()
     position = ListPosition.read(form)
     bookings = visit.campus.reservations.bookings
     if visit.name is not None:
-        if change_id := optional_text(form, "change"):
-            await bookings.dismiss_change(path_id(request), visit.name, change_id)
+        if change_id := forms.optional_text(form, "change"):
+            await bookings.dismiss_change(forms.path_id(request), visit.name, change_id)
         else:
-            await bookings.dismiss(path_id(request), visit.name)
+            await bookings.dismiss(forms.path_id(request), visit.name)
     return redirect(request, position.url())
 
 

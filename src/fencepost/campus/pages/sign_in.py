@@ -14,19 +14,9 @@ lazy from starlette.requests import Request
 from fencepost.campus.pages.board import SIGN_IN_REASONS, render_board, show_gone
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import forms, render
-from fencepost.campus.web.forms import user_name
 from fencepost.campus.web.notices import NOT_DONE
 from fencepost.campus.web.paths import current_page, local_page, route_path
-from fencepost.campus.web.request import (
-    BOARD,
-    ListPosition,
-    Visit,
-    by_field,
-    campus_of,
-    load_visit,
-    redirect,
-    resume,
-)
+from fencepost.campus.web.request import BOARD, ListPosition, Visit, campus_of, redirect, resume
 from fencepost.errors import UnknownItem
 lazy from fencepost.campus.auth.oidc import Provider
 
@@ -47,7 +37,7 @@ def shareable(handler: Handler, *, public: bool = False) -> Handler:
 
     @functools.wraps(handler)
     async def page(request: Request) -> Response:
-        visit = load_visit(request, public=public)
+        visit = Visit.load(request, public=public)
         if request.method == "POST" and await _has_ended(visit):
             return await _ask_to_repeat(visit)
         if not (visit.may_read or render.is_htmx(request)):
@@ -107,7 +97,7 @@ async def _ask_to_repeat(visit: Visit) -> Response:
 
 async def sign_in(request: Request) -> Response:
     """Sign in under a chosen name, with the access token if one is configured."""
-    visit = load_visit(request)
+    visit = Visit.load(request)
     if visit.campus.provider is not None:
         raise Problem("forbidden", "This campus accepts only sign-in through its provider.")
     form = await visit.unchecked_form()
@@ -128,9 +118,9 @@ async def sign_in(request: Request) -> Response:
     if proof is None:
         errors |= {"token": "the token is incorrect"}
     try:
-        user_name(name, "name")
+        forms.user_name(name, "name")
     except Problem as problem:
-        errors |= by_field(problem)
+        errors |= problem.by_field()
     if errors or proof is None:
         status = 422 if proof is not None else 403
         draft = {"name": name}
@@ -148,7 +138,7 @@ async def oidc_start(request: Request) -> Response:
 
 async def oidc_callback(request: Request) -> Response:
     """Sign in a visitor who returns from the provider."""
-    provider, visit = _provider(request), load_visit(request)
+    provider, visit = _provider(request), Visit.load(request)
     sessions = visit.campus.sessions
     try:
         result = await provider.finish(request)
@@ -175,7 +165,7 @@ def user_id(subject: str) -> str:
     """Return the subject itself if it is a valid user name, and otherwise a hash of it."""
     if not subject.startswith("sha224-"):  # No subject may collide with another one's hash.
         with suppress(Problem):
-            return user_name(subject)
+            return forms.user_name(subject)
     return f"sha224-{hashlib.sha224(subject.encode(errors='surrogatepass')).hexdigest()}"
 
 
@@ -192,7 +182,7 @@ async def sign_out(request: Request) -> Response:
     It needs no CSRF token, so that a page of an earlier session works too. The middleware has
     refused requests from other sites.
     """
-    visit = load_visit(request)
+    visit = Visit.load(request)
     response = redirect(request, BOARD.url("signed-out"))
     if (provider := visit.campus.provider) is not None:
         url = await provider.end_session_url(request)
