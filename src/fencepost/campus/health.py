@@ -6,9 +6,8 @@ from collections.abc import Awaitable
 from typing import Final
 
 import anyio.to_thread
-from sqlalchemy import false, select
+from sqlalchemy import Engine, false, select
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
-lazy from sqlalchemy import Engine
 
 from fencepost._core.keys import like_shard
 from fencepost.campus.connections import stored_shards

@@ -14,18 +14,10 @@ from sqlalchemy.exc import SQLAlchemyError
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 
+from fencepost import errors
 from fencepost._core.iterables import causes
 from fencepost._core.outage import RefusedAsUnsafe
 from fencepost.campus.logs import first_line, log
-from fencepost.errors import (
-    ConfigMismatch,
-    FencepostError,
-    OutcomeUnknown,
-    Overloaded,
-    Refused,
-    UnknownItem,
-    WaitTimeout,
-)
 
 
 @dataclass(frozen=True)
@@ -123,20 +115,20 @@ class Problem(Exception):
         return JSONResponse(body, self.status, self.headers, "application/problem+json")
 
 
-def invalid(errors: Mapping[str, str]) -> Problem:
+def invalid(messages: Mapping[str, str]) -> Problem:
     """Return a 422 problem with one message per invalid field."""
     return Problem(
         "invalid-input",
-        " ".join(f"{name}: {message}." for name, message in errors.items()),
-        extra={"errors": [{"field": name, "message": text} for name, text in errors.items()]},
+        " ".join(f"{name}: {message}." for name, message in messages.items()),
+        extra={"errors": [{"field": name, "message": text} for name, text in messages.items()]},
     )
 
 
-def not_durable(durability: str, error: FencepostError) -> Problem:
+def not_durable(durability: str, error: errors.FencepostError) -> Problem:
     """Return the problem for a like whose durability is unsupported or unconfirmed."""
     # The error may name addresses and tables, so only the log gets it.
     log.warning("a like is not %s: %s", durability, error)
-    if isinstance(error, Refused):
+    if isinstance(error, errors.Refused):
         backend = "database" if durability == "committed" else "cache server"
         return invalid(
             {"durability": f"{durability} was rejected by the {backend}; see the server log"}
@@ -146,7 +138,7 @@ def not_durable(durability: str, error: FencepostError) -> Problem:
     )
 
 
-def unchanged(error: FencepostError) -> Problem:
+def unchanged(error: errors.FencepostError) -> Problem:
     """Return the problem for an edit that was not made because the cache is unreachable."""
     log.warning("an activity was not changed: %s", error)
     return retry_later("unavailable", "Activities can be read, but not changed right now.")
@@ -172,26 +164,26 @@ def to_problem(error: BaseException) -> Problem:
             return error
         case HTTPException():
             return _from_http(error)
-        case UnknownItem():
+        case errors.UnknownItem():
             return Problem("not-found", "There is no such activity.")
-        case OutcomeUnknown():
+        case errors.OutcomeUnknown():
             return retry_later(
                 "outcome-unknown", "A reply from the cache server or the database was lost."
             )
         case _ if from_database(error):
             log.warning("the database failed: %r", first_line(error))
             return retry_later("database-unavailable", "The request could not be completed.")
-        case ConfigMismatch() | RefusedAsUnsafe():
+        case errors.ConfigMismatch() | RefusedAsUnsafe():
             # The error names databases and servers, so only the log gets it.
             log.warning("this process or its server needs other settings: %s", error)
             return retry_later("unavailable", "Likes can't be read or changed right now.")
-        case Refused():
+        case errors.Refused():
             return Problem("invalid-input", f"{error}.")
-        case Overloaded():
+        case errors.Overloaded():
             return retry_later("overloaded", "A capacity limit was reached.", error.retry_after)
-        case WaitTimeout():
+        case errors.WaitTimeout():
             return retry_later("overloaded", "The database is responding slowly.")
-        case FencepostError():
+        case errors.FencepostError():
             # The error may name addresses, so only the log gets it.
             log.warning("Redis failed: %s", error)
             return retry_later("unavailable", "The request could not be completed.")

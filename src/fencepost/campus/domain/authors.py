@@ -5,8 +5,7 @@ import re
 from dataclasses import dataclass
 from typing import Any, Final
 
-from sqlalchemy import delete, or_, select
-lazy from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, delete, or_, select
 
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.tables import activities, once, reminders, seats

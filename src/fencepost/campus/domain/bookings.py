@@ -11,10 +11,9 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import delete, func, insert, select
+from sqlalchemy import Connection, Engine, Executable, delete, func, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
-lazy from sqlalchemy import Connection, Engine, Executable
 
 from fencepost._core.keys import cache_keys, cache_prefix
 from fencepost._core.text import printable

@@ -27,13 +27,12 @@ from fencepost._core.aio import run_to_completion
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost.campus.domain.tables import activities, activities_likes, runs
 from fencepost.campus.logs import log
-from fencepost.campus.settings import YEAR
+from fencepost.campus.settings import YEAR, Settings
 from fencepost.errors import FencepostError, FenceRefused, LeaseLost
 from fencepost.sql.guards import forget_done, once, pass_gate
 from fencepost.sql.transactions import reading, transact
 lazy from fencepost import AsyncClient
 lazy from fencepost.campus.metrics.registry import Metrics
-lazy from fencepost.campus.settings import Settings
 lazy from fencepost.election import AsyncTerm, Leader
 lazy from fencepost.likes import AsyncLikes
 

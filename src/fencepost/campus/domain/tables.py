@@ -14,7 +14,6 @@ lazy from sqlalchemy.engine.interfaces import Dialect
 from fencepost.errors import Refused
 from fencepost.sql import migrations, urls
 from fencepost.sql.types import MYSQL, TIMESTAMP, exact_string
-from fencepost.sql.urls import switch_to_wal
 lazy from fencepost.campus.settings import Settings
 
 USER_MAX = 64
@@ -37,9 +36,8 @@ class UtcDateTime(TypeDecorator[datetime]):
         return value.replace(tzinfo=UTC) if value.tzinfo is None else value.astimezone(UTC)
 
 
-_Id = sa.BigInteger().with_variant(
-    sa.Integer, "sqlite"
-)  # SQLite auto-increments only INTEGER keys.
+# SQLite auto-increments only INTEGER keys.
+_Id = sa.BigInteger().with_variant(sa.Integer, "sqlite")
 
 metadata = sa.MetaData()
 
@@ -159,7 +157,7 @@ def use_wal(engine: sa.Engine) -> None:
     """Switch a SQLite file to write-ahead logging. A restored file may have another mode."""
     if engine.dialect.name == "sqlite":
         with engine.connect() as connection:
-            switch_to_wal(connection.exec_driver_sql, _BUSY_TIMEOUT)
+            urls.switch_to_wal(connection.exec_driver_sql, _BUSY_TIMEOUT)
 
 
 def _prepare_psycopg(connection: Any, _record: object) -> None:
@@ -179,7 +177,7 @@ def _prepare_sqlite(connection: Any, _record: object) -> None:
     cursor = connection.cursor()
     cursor.execute(f"PRAGMA busy_timeout = {_BUSY_TIMEOUT * 1000}")
     if not cursor.execute("PRAGMA page_count").fetchone()[0]:  # Other files may not be ours.
-        switch_to_wal(cursor.execute, _BUSY_TIMEOUT)
+        urls.switch_to_wal(cursor.execute, _BUSY_TIMEOUT)
     # A like leaves the journal once COMMIT returns, so the commit must survive a power cut.
     cursor.execute("PRAGMA synchronous = FULL")
     # Successive flushes change the same index pages. These settings keep up to 16 MB of them in
