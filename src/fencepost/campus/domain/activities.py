@@ -2,7 +2,7 @@
 
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
@@ -350,26 +350,23 @@ class Activities:
 
         return transact(self._engine, work, write=True)
 
-    def add_once(self, name: str, new: Iterable[NewActivity]) -> bool:
-        """Insert a named batch at most once per database, and return whether this call did.
+    def add_once(self, name: str, batch: Sequence[NewActivity]) -> None:
+        """Insert a named batch at most once per database.
 
         Concurrent calls are safe, because one transaction inserts both the batch and a marker row
         whose primary key is the name.
         """
         created = datetime.now(UTC).replace(microsecond=0)
-        batch = list(new)
         with reading(self._engine) as connection:  # Most starts need no write lock.
             if connection.scalar(select(once).where(once.c.name == name)):
-                return False
+                return
 
-        def work(connection: Connection) -> bool:
-            first = insert_if_absent(connection, once, {"name": name})
-            if first:
+        def work(connection: Connection) -> None:
+            if insert_if_absent(connection, once, {"name": name}):
                 for activity in batch:
                     _insert(connection, activity, created)
-            return first
 
-        return transact(self._engine, work, write=True)
+        transact(self._engine, work, write=True)
 
 
 # -- Merging a form into an activity that may have changed since it was shown.

@@ -20,7 +20,8 @@ from fencepost._core.text import printable
 from fencepost.campus.domain.authors import Authors, is_blocked, public_name
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.catalogue import CACHE_LIMITS
-from fencepost.campus.domain.seats import ChangeNotice, changes_of, dismiss_change, users_to_notify
+from fencepost.campus.domain.detail_tables import changes
+from fencepost.campus.domain.seats import ChangeNotice, changes_of, users_to_notify
 from fencepost.campus.domain.tables import USER_MAX, activities, seats
 from fencepost.campus.logs import first_line, log
 from fencepost.errors import FencepostError
@@ -161,9 +162,17 @@ class Bookings:
         """Return a user's cancellation notices from SQL, soonest first."""
         return await run_in_threadpool(self._load_notices, user, limit)
 
-    async def dismiss(self, activity_id: int, user: str) -> None:
-        """Delete a user's cancellation notice."""
-        query = delete(cancellations).filter_by(user_id=user, activity_id=activity_id)
+    async def dismiss(self, activity_id: int, user: str, change_id: str) -> None:
+        """Delete a user's notice of one change, or without a ``change_id`` that of a cancellation.
+
+        A later change that the user has not seen has another id, so its notice stays.
+        """
+        if change_id:
+            query = delete(changes).filter_by(
+                activity_id=activity_id, user_id=user, change_id=change_id
+            )
+        else:
+            query = delete(cancellations).filter_by(user_id=user, activity_id=activity_id)
         await run_in_threadpool(
             transact, self._engine, lambda connection: connection.execute(query), write=True
         )
@@ -172,12 +181,6 @@ class Bookings:
     async def changes(self, user: str) -> list[ChangeNotice]:
         """Return a user's change notices from SQL, soonest first."""
         return await run_in_threadpool(self._load_changes, user)
-
-    async def dismiss_change(self, activity_id: int, user: str, change_id: str) -> None:
-        """Delete a user's notice of one change."""
-        work = partial(dismiss_change, activity_id=activity_id, user=user, change_id=change_id)
-        await run_in_threadpool(transact, self._engine, work, write=True)
-        await self.member_changed(user)
 
     def _load_member(self, user: str) -> Member:
         since = datetime.now(UTC) - _KEPT_AFTER_START

@@ -118,11 +118,10 @@ class Reservations:
         await self.bookings.member_changed(user)
         return Seat(seats.TAKEN, None)
 
-    async def cancel(self, activity_id: int, user: str) -> bool:
-        """Cancel a held or confirmed seat, and return whether there was one."""
-        found = await self._write(seats.cancel, activity_id, user)
+    async def cancel(self, activity_id: int, user: str) -> None:
+        """Cancel the user's held or confirmed seat, if any."""
+        await self._write(seats.cancel, activity_id, user)
         await self.bookings.seat_changed(user)
-        return found
 
     async def erase(self, user: str) -> None:
         """Delete a user's rows, cached notices and release jobs.
@@ -161,12 +160,11 @@ class Reservations:
         self.relay.wake()
         return when
 
-    async def drop_rule(self, activity_id: int, user: str) -> bool:
-        """Cancel a user's reminder, and return whether there was one."""
+    async def drop_rule(self, activity_id: int, user: str) -> None:
+        """Cancel the user's reminder, if any."""
         # The job stays scheduled and reminds any remaining users.
-        found = await self._write(seats.drop_rule, activity_id, user)
+        await self._write(seats.drop_rule, activity_id, user)
         await self.bookings.member_changed(user)
-        return found
 
     async def rule(self, activity_id: int, user: str) -> ReminderRule | None:
         """Return the user's reminder for an activity, if any."""

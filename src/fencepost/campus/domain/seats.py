@@ -158,10 +158,9 @@ def confirm(connection: Connection, activity_id: int, user: str) -> bool:
     return connection.execute(query.values(state=TAKEN, until=None)).rowcount == 1
 
 
-def cancel(connection: Connection, activity_id: int, user: str) -> bool:
-    """Cancel a held or confirmed seat, and return whether there was one."""
-    query = delete(seats).filter_by(activity_id=activity_id, user_id=user)
-    return connection.execute(query).rowcount == 1
+def cancel(connection: Connection, activity_id: int, user: str) -> None:
+    """Cancel the user's held or confirmed seat, if any."""
+    connection.execute(delete(seats).filter_by(activity_id=activity_id, user_id=user))
 
 
 def release(connection: Connection, activity_id: int, user: str, hold_id: str) -> bool:
@@ -237,10 +236,9 @@ def set_rule(connection: Connection, activity_id: int, user: str, rule: Reminder
     return when
 
 
-def drop_rule(connection: Connection, activity_id: int, user: str) -> bool:
-    """Cancel a user's reminder, and return whether there was one."""
-    query = delete(reminders).filter_by(activity_id=activity_id, user_id=user)
-    return connection.execute(query).rowcount == 1
+def drop_rule(connection: Connection, activity_id: int, user: str) -> None:
+    """Cancel the user's reminder, if any."""
+    connection.execute(delete(reminders).filter_by(activity_id=activity_id, user_id=user))
 
 
 def _pending(connection: Connection, activity_id: int) -> list[tuple[datetime, str, datetime]]:
@@ -430,9 +428,3 @@ def changes_of(
         .limit(limit)
     )
     return [ChangeNotice(**row) for row in connection.execute(query).mappings()]
-
-
-def dismiss_change(connection: Connection, activity_id: int, user: str, change_id: str) -> None:
-    """Delete a notice, unless a later change that the user has not seen has replaced it."""
-    query = delete(changes).filter_by(activity_id=activity_id, user_id=user, change_id=change_id)
-    connection.execute(query)

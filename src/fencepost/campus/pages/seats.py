@@ -191,12 +191,11 @@ async def dismiss(request: Request) -> Response:
     visit = Visit.require(request)
     form = await visit.form()
     position = ListPosition.read(form)
-    bookings = visit.campus.reservations.bookings
     if visit.name is not None:
-        if change_id := forms.optional_text(form, "change"):
-            await bookings.dismiss_change(forms.path_id(request), visit.name, change_id)
-        else:
-            await bookings.dismiss(forms.path_id(request), visit.name)
+        change_id = forms.optional_text(form, "change")
+        await visit.campus.reservations.bookings.dismiss(
+            forms.path_id(request), visit.name, change_id
+        )
     return redirect(request, position.url())
 
 
