@@ -21,6 +21,10 @@ api: Final = Api()
 like_api: Final = Api()
 _FIELDS: Final = ("Chess evening", "South lawn", datetime(2026, 3, 1, 17, 30, tzinfo=UTC), 32)
 EXAMPLE: Final = schemas.Activity(12, *_FIELDS, datetime(2026, 2, 1, tzinfo=UTC), 41, liked=True)
+_UPDATED: Final = Success(200, "The updated activity.", EXAMPLE)
+_FAILS: Final = ("not-found", "invalid-input", *OUTAGES)
+_EDIT_FAILS: Final = (*BAD_BODY, *_FAILS)
+_ACTIVITY: Final = "/api/activities/{id}"
 _LIKE: Final = "/api/activities/{id}/likes/{user}"
 _CURSOR: Final = "WzE3NzI0NDU2MDAwMDAwMDAsImFkYSJd"
 
@@ -82,11 +86,7 @@ async def list_activities(request: Request) -> Response:
 
 
 @api.operation(
-    "GET",
-    "/api/activities/{id}",
-    Success(200, "The activity.", EXAMPLE),
-    query=("user",),
-    fails=("not-found", "invalid-input", *OUTAGES),
+    "GET", _ACTIVITY, Success(200, "The activity.", EXAMPLE), query=("user",), fails=_FAILS
 )
 async def get_activity(request: Request) -> Response:
     """Get an activity."""
@@ -95,24 +95,14 @@ async def get_activity(request: Request) -> Response:
     return JsonResponse(to_schema(card, user))
 
 
-@api.operation(
-    "PUT",
-    "/api/activities/{id}",
-    Success(200, "The updated activity.", EXAMPLE),
-    body=schemas.NewActivity(*_FIELDS),
-    fails=(*BAD_BODY, "not-found", "invalid-input", *OUTAGES),
-)
+@api.operation("PUT", _ACTIVITY, _UPDATED, body=schemas.NewActivity(*_FIELDS), fails=_EDIT_FAILS)
 async def replace_activity(request: Request) -> Response:
     """Replace all fields of an activity (idempotent)."""
     return await _change(request, forms.replacement(await forms.read_json(request)))
 
 
 @api.operation(
-    "PATCH",
-    "/api/activities/{id}",
-    Success(200, "The updated activity.", EXAMPLE),
-    body=schemas.ActivityChange(place="South lawn"),
-    fails=(*BAD_BODY, "not-found", "invalid-input", *OUTAGES),
+    "PATCH", _ACTIVITY, _UPDATED, body=schemas.ActivityChange(place="South lawn"), fails=_EDIT_FAILS
 )
 async def change_activity(request: Request) -> Response:
     """Update some fields of an activity (idempotent)."""
@@ -130,10 +120,7 @@ async def _change(request: Request, fields: dict[str, Any]) -> Response:
 
 
 @api.operation(
-    "DELETE",
-    "/api/activities/{id}",
-    Success(204, "The activity was deleted.", media=""),
-    fails=("not-found", "invalid-input", *OUTAGES),
+    "DELETE", _ACTIVITY, Success(204, "The activity was deleted.", media=""), fails=_FAILS
 )
 async def delete_activity(request: Request) -> Response:
     """Delete an activity with its likes, seats and reminders."""
@@ -156,7 +143,7 @@ async def _set_like(request: Request, *, liked: bool) -> Response:
     _LIKE,
     Success(200, "The new state.", schemas.Like(liked=True, like_count=41, changed=True)),
     query=("durability",),
-    fails=("not-found", "invalid-input", *OUTAGES),
+    fails=_FAILS,
 )
 def put_like(request: Request) -> Awaitable[Response]:
     """Like an activity (idempotent)."""
@@ -168,7 +155,7 @@ def put_like(request: Request) -> Awaitable[Response]:
     _LIKE,
     Success(200, "The new state.", schemas.Like(liked=False, like_count=40, changed=True)),
     query=("durability",),
-    fails=("not-found", "invalid-input", *OUTAGES),
+    fails=_FAILS,
 )
 def delete_like(request: Request) -> Awaitable[Response]:
     """Remove a like (idempotent)."""
@@ -180,7 +167,7 @@ def delete_like(request: Request) -> Awaitable[Response]:
     "/api/activities/{id}/likes",
     Success(200, "A page of users.", schemas.LikerPage([schemas.Liker("ada")], _CURSOR)),
     query=("limit:rows", "after:cursor"),
-    fails=("not-found", "invalid-input", *OUTAGES),
+    fails=_FAILS,
 )
 async def list_likers(request: Request) -> Response:
     """List the users who like an activity, newest first."""
