@@ -350,7 +350,7 @@ async def edit(request: Request) -> Response:
 
 def require_existing_times(draft: Mapping[str, str]) -> None:
     """Raise a 422 problem if the clocks skip the start or the end in an activity form."""
-    skipped = [name for name in ("starts_at", "ends_at") if render.is_skipped(draft.get(name, ""))]
+    skipped = [name for name in _TIMES if render.is_skipped(draft.get(name, ""))]
     if skipped:
         raise invalid(dict.fromkeys(skipped, forms.SKIPPED_TIME))
 
