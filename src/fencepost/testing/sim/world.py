@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 _HEADER_FIELDS = 4  # The fields that precede each key's elements in ServerState.words.
@@ -39,34 +40,26 @@ class ServerState(NamedTuple):
     def by_name(self) -> dict[str, Stored]:
         """Return all keys by name."""
         return {
-            name: Stored(kind, volatile, _value(kind, elements))
-            for name, kind, volatile, elements in self._entries()
+            name.decode(): Stored(kind.decode(), has_ttl == b"1", _value(kind.decode(), elements))
+            for name, kind, has_ttl, _, *elements in self._entries()
         }
 
     def without(self, *names: str) -> ServerState:
         """Return a copy of this state without the given keys."""
-        words: list[bytes] = []
-        for name, kind, volatile, elements in self._entries():
-            if name not in names:
-                words += (
-                    name.encode(),
-                    kind.encode(),
-                    b"1" if volatile else b"0",
-                    str(len(elements)).encode(),
-                    *elements,
-                )
-        return self._replace(words=tuple(words))
+        kept = (entry for entry in self._entries() if entry[0].decode() not in names)
+        return self._replace(words=tuple(chain.from_iterable(kept)))
 
-    def _entries(self) -> Iterable[tuple[str, str, bool, tuple[bytes, ...]]]:
-        offset = 0
-        while offset < len(self.words):
-            start = offset + _HEADER_FIELDS
-            name, kind, has_ttl, size = self.words[offset:start]
-            offset = start + int(size)
-            yield name.decode(), kind.decode(), has_ttl == b"1", self.words[start:offset]
+    def _entries(self) -> Iterable[tuple[bytes, ...]]:
+        """Yield the words of each key."""
+        start = 0
+        while start < len(self.words):
+            body = start + _HEADER_FIELDS
+            end = body + int(self.words[body - 1])
+            yield self.words[start:end]
+            start = end
 
 
-def _value(kind: str, elements: tuple[bytes, ...]) -> Any:
+def _value(kind: str, elements: list[bytes]) -> Any:
     texts = [element.decode(errors="surrogateescape") for element in elements]
     match kind:
         case "string":
@@ -211,25 +204,22 @@ def delete(key: str, times: int = 1) -> Move:
     return Move(choices, times)
 
 
+def _always(label: str, change: Callable[[ServerState], ServerState], times: int) -> Move:
+    """Return an event that can occur in every state, and has one outcome."""
+    return Move(lambda state, memory: [(label, change(state), None)], times)
+
+
 def flush_all(times: int = 1) -> Move:
     """Return a FLUSHALL event, which deletes all keys and keeps the server's identity."""
-
-    def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
-        yield "flushall", state._replace(words=()), None
-
-    return Move(choices, times)
+    return _always("flushall", lambda state: state._replace(words=()), times)
 
 
 def script_flush(times: int = 1) -> Move:
     """Return a SCRIPT FLUSH event. It has an effect only in ``reexecute``."""
-
-    def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
-        yield "script_flush", state, None
-
-    return Move(choices, times, ("SCRIPT", "FLUSH"))
+    return replace(_always("script_flush", lambda state: state, times), live=("SCRIPT", "FLUSH"))
 
 
-def _with_new_identity(state: ServerState, hidden: bool) -> ServerState:
+def _with_new_identity(state: ServerState, hidden: bool = False) -> ServerState:
     run_id, _, replication = state.identity.partition(":")
     identity = f"{int(run_id, 16) + 1:x}:{int(replication, 16) + 1:x}"
     return state._replace(identity=identity, greeted=state.greeted if hidden else identity)
@@ -237,11 +227,7 @@ def _with_new_identity(state: ServerState, hidden: bool) -> ServerState:
 
 def restart_empty(times: int = 1) -> Move:
     """Return an event in which the server restarts with a new identity and no data."""
-
-    def choices(state: ServerState, memory: Any) -> Iterable[tuple[str, ServerState, Any]]:
-        yield "restart", _with_new_identity(state, hidden=False)._replace(words=()), None
-
-    return Move(choices, times)
+    return _always("restart", lambda state: _with_new_identity(state._replace(words=())), times)
 
 
 def failover(hidden: bool = False) -> Move:
