@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 import redis
 import sqlalchemy as sa
@@ -34,10 +34,6 @@ likes = sa.Table(
     sa.Column("user_id", sa.String(64), primary_key=True),
 )
 _numbers = itertools.count(1)
-
-
-class _Closeable(Protocol):
-    def close(self) -> object: ...
 
 
 class Stage(contextlib.ExitStack):
@@ -68,12 +64,7 @@ class Stage(contextlib.ExitStack):
     @cached_property
     def redis(self) -> Any:
         """A redis-py client with default settings and decoded replies."""
-        return self.keep(redis.Redis.from_url(self.url, decode_responses=True))
-
-    def keep[ResourceT: _Closeable](self, resource: ResourceT) -> ResourceT:
-        """Return ``resource``, and close it when the stage closes."""
-        self.callback(resource.close)
-        return resource
+        return self.enter_context(redis.Redis.from_url(self.url, decode_responses=True))
 
     def item(self, *users: str) -> int:
         """Insert an item with likes from ``users``, and return its id."""

@@ -159,12 +159,11 @@ class FencepostQueue(_QueueDesign):
 
     def __init__(self, stage: Stage, *, enqueued: bool = True) -> None:
         super().__init__(stage)
-        self.port = stage.port
         self.queue = QueueContext("mail", job_keys(stage.namespace, "mail"))
         self.id = "welcome"
         self.record = head(20.0, 5, 3, "-", "-", 600.0) + pack("welcome", ("ann",), {}, 100)
         if enqueued:
-            run_sync(protocol.add(self.port, self.queue, [NewJob(self.id, "+0", self.record)]))
+            run_sync(protocol.add(stage.port, self.queue, [NewJob(self.id, "+0", self.record)]))
 
     def worker(self, name: str) -> Actor:
         """Return an actor that claims a job, runs it and acknowledges it."""
@@ -204,7 +203,7 @@ class FencepostQueue(_QueueDesign):
 
     def outcome(self) -> str:
         """Return the job's recorded outcome."""
-        status = run_sync(protocol.status(self.port, self.queue, self.id))
+        status = run_sync(protocol.status(self.stage.port, self.queue, self.id))
         if status.state == "done":
             return str(unpack_value(status.outcome))
         return f"{status.state} {status.counts.why}".strip()

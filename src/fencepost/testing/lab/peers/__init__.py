@@ -80,7 +80,7 @@ class Peer:
             text=True,
             bufsize=1,
         )
-        stage.keep(self)
+        stage.callback(self.close)
 
     def request(self, op: str, **arguments: Any) -> Any:
         """Send an operation to the process and return its reply.

@@ -45,9 +45,8 @@ def _redis_py(stage: Stage, retries: bool) -> Scene:
     options: dict[str, Any] = {} if retries else {"retry": Retry(NoBackoff(), 0)}
     if retries and redis.__version__.startswith("5."):  # Only later versions retry by default.
         options = {"retry": Retry(NoBackoff(), 3), "retry_on_error": [redis.ConnectionError]}
-    client: redis.Redis = stage.keep(
-        redis.Redis(unix_socket_path=unquote(design.proxy.url.removeprefix("unix://")), **options)
-    )
+    path = unquote(design.proxy.url.removeprefix("unix://"))
+    client: redis.Redis = stage.enter_context(redis.Redis(unix_socket_path=path, **options))
 
     def incr() -> int | str:
         """redis.incr(count), once"""
@@ -77,7 +76,8 @@ def _redis_py(stage: Stage, retries: bool) -> Scene:
 
 def _fencepost(stage: Stage) -> Scene:
     design = Counter(stage)
-    client = stage.keep(Client.from_url(design.proxy.url, namespace=stage.namespace))
+    client = Client.from_url(design.proxy.url, namespace=stage.namespace)
+    stage.callback(client.close)
 
     def incr() -> int | str:
         """client.command("INCRBY", count, 1), once"""
