@@ -34,15 +34,14 @@ async def hot_report(campus: Campus, limit: int) -> schemas.Hot:
         if cache in ("seats", "cancellations"):  # These repeat the reads of a page of the board.
             continue
         activity = int(item) if cache == "activities" and item.isdecimal() else None
+        since = None if key.since is None else datetime.fromtimestamp(int(key.since), UTC)
         items.append(
             schemas.HotItem(
                 what="likes" if feature == "likes" else "texts" if activity else "board",
                 activity=activity,
                 reads=key.reads,
                 writes=key.writes,
-                hot_since=None
-                if key.since is None
-                else datetime.fromtimestamp(int(key.since), UTC),
+                hot_since=since,
                 done=reactions.get(key.name, ""),
             )
         )

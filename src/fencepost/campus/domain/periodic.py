@@ -233,10 +233,8 @@ class PeriodicTasks:
         return transact(self._engine, store, write=True)
 
     async def _digest(self, start: datetime, end: datetime) -> Result:
-        query = partial(digest, start=start, end=end)
-        result: Result = await run_to_completion(
-            partial(transact, self._engine, query, write=False)
-        )
+        read = partial(transact, self._engine, write=False)
+        result: Result = await run_to_completion(read, partial(digest, start=start, end=end))
         return result
 
     async def _audit(self, _start: datetime, _end: datetime) -> Result:

@@ -72,7 +72,12 @@ class Reservations:
         # freed when the job starts, so a change made during a run gets a job of its own.
         @self.queue.job(key=str, unique="pending", debounce=0.001, **options)
         def remind(activity_id: int) -> int:
-            return self._remind(activity_id)
+            count, later = self._transact(seats.remind, activity_id)
+            if later is not None:  # Other reminders are pending, or the activity was rescheduled.
+                raise Snooze(max((_schedulable(later) - datetime.now(UTC)).total_seconds(), 0.0))
+            if not count:
+                raise Cancel("the activity was deleted or has no pending reminders")
+            return count
 
         self.release, self.remind = release, remind
 
@@ -190,14 +195,6 @@ class Reservations:
             # The job runs immediately, finds no activity and cancels itself.
             outbox.add(connection, self.remind.after(seconds=0), activity_id)
         record_cancellation(connection, activity_id, by)
-
-    def _remind(self, activity_id: int) -> int:
-        count, later = self._transact(seats.remind, activity_id)
-        if later is not None:  # Other reminders are pending, or the activity was rescheduled.
-            raise Snooze(max((_schedulable(later) - datetime.now(UTC)).total_seconds(), 0.0))
-        if not count:
-            raise Cancel("the activity was deleted or has no pending reminders")
-        return count
 
     def sweep(self) -> float:
         """Do the overdue work of lost jobs, and return the seconds until the next sweep.

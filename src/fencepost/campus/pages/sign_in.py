@@ -114,9 +114,7 @@ async def sign_in(request: Request) -> Response:
     proof: str | None = visit.session.proof
     if not sessions.trusted(visit.session):
         proof = sessions.proof(request, form.get("token", ""))
-    errors: dict[str, str] = {}
-    if proof is None:
-        errors |= {"token": "the token is incorrect"}
+    errors = {"token": "the token is incorrect"} if proof is None else {}
     try:
         forms.user_name(name, "name")
     except Problem as problem:
