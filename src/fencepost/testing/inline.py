@@ -35,8 +35,7 @@ _GRACE: Final = 86_400  # A burst must wait for a handler past its time limit, a
 class Failures:
     """Collects the failed attempts of one ``run_due()`` or ``advance()``."""
 
-    def __init__(self) -> None:
-        self.first: BaseException | None = None
+    first: BaseException | None = None
 
     def record(self, job: Job, outcome: Outcome) -> None:
         """Keep the first failure. A retry that the handler has asked for is none."""

@@ -20,16 +20,8 @@ from fencepost.testing.sim.world import Move, frozen
 LOST: Final = OutcomeUnknown("injected fault: the reply was lost")
 CUT: Final = Unavailable("injected fault: the request was not sent")
 OTHER_SERVER: Final = OtherServer("the server's identity has changed; the request was not sent")
-
-
-class CrashResult:
-    """The result of an actor that crashed."""
-
-    def __repr__(self) -> str:
-        return "died"
-
-
-CRASHED: Final = CrashResult()
+CRASHED: Final = sentinel("died")
+"""The result of an actor that crashed."""
 
 
 @dataclass(slots=True)
