@@ -1,14 +1,10 @@
 """A lifespan for FastAPI and Starlette that runs flushers, workers and outbox relays."""
 
 import asyncio
+import contextlib
 import inspect
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    AsyncExitStack,
-    asynccontextmanager,
-)
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from fencepost import AsyncClient, AsyncQuorum, Client, Quorum, Refused
@@ -62,11 +58,11 @@ def lifespan(
     """
     factories = [_factory(service) for service in services]
 
-    @asynccontextmanager
+    @contextlib.asynccontextmanager
     async def run(app: object) -> AsyncIterator[dict[str, Any] | None]:
         managers = [factory(app) if _needs_app(factory) else factory() for factory in factories]
         state: dict[str, Any] = {}
-        async with AsyncExitStack() as stack:
+        async with contextlib.AsyncExitStack() as stack:
             for manager in sorted(managers, key=_start_order):
                 value = await _enter(stack, manager)
                 if isinstance(value, Mapping):
@@ -112,7 +108,7 @@ def _start_order(manager: object) -> tuple[bool, bool]:
     return not isinstance(manager, _Client), isinstance(manager, Worker | AsyncWorker)
 
 
-async def _enter(stack: AsyncExitStack, manager: object) -> object:
+async def _enter(stack: contextlib.AsyncExitStack, manager: object) -> object:
     if isinstance(manager, Client | AsyncClient):  # A lost invalidation must not fail the shutdown.
         manager = manager.lifespan()
     if isinstance(manager, AbstractAsyncContextManager):

@@ -7,23 +7,8 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from functools import partial
 from weakref import WeakKeyDictionary, WeakSet
 
-from opentelemetry import context, propagate
-from opentelemetry.metrics import (
-    CallbackOptions,
-    Meter,
-    MeterProvider,
-    Observation,
-    get_meter_provider,
-)
-from opentelemetry.trace import (
-    INVALID_SPAN,
-    Span,
-    SpanKind,
-    StatusCode,
-    Tracer,
-    TracerProvider,
-    get_tracer,
-)
+from opentelemetry import context, metrics, propagate, trace
+from opentelemetry.metrics import CallbackOptions, Meter, MeterProvider, Observation
 
 from fencepost import AsyncClient, Client, Refused
 from fencepost.integrations._metrics import backlog, model, process
@@ -42,7 +27,7 @@ _log = ThrottledLog(per_minute=1)
 
 def instrument(
     *clients: model.AnyClient,
-    tracer_provider: TracerProvider | None = None,
+    tracer_provider: trace.TracerProvider | None = None,
     meter_provider: MeterProvider | None = None,
     local_caches: LocalCaches | None = None,
     keys: bool = False,
@@ -66,14 +51,14 @@ def instrument(
     Raises:
         Refused: An argument is invalid, or the meter provider was instrumented with other options.
     """
-    provider = get_meter_provider() if meter_provider is None else meter_provider
+    provider = metrics.get_meter_provider() if meter_provider is None else meter_provider
     if (instruments := _instruments.get(provider)) is None:
         meter = provider.get_meter("fencepost")
         instruments = _instruments[provider] = Instruments(meter, keys, omit_labels)
     if instruments.options != (keys, frozenset(omit_labels)):
         raise Refused("keys and omit_labels must be the same in every call for one meter provider")
     instruments.process.add_local_caches(local_caches or {})
-    tracing = Tracing(get_tracer("fencepost", tracer_provider=tracer_provider), keys=keys)
+    tracing = Tracing(trace.get_tracer("fencepost", tracer_provider=tracer_provider), keys=keys)
     for client in clients:
         instruments.process.add(client)
         instruments.backlog.add(client)
@@ -133,7 +118,7 @@ def _name_and_unit(metric: model.Metric) -> tuple[str, str]:
 class Tracing:
     """Creates spans. They contain keys, ids and exception messages only if ``keys`` is true."""
 
-    def __init__(self, tracer: Tracer, *, keys: bool) -> None:
+    def __init__(self, tracer: trace.Tracer, *, keys: bool) -> None:
         self._tracer = tracer
         self._keys = keys
 
@@ -154,14 +139,14 @@ class Tracing:
         with (
             _logging_errors(),
             self._tracer.start_as_current_span(
-                f"create {task}", kind=SpanKind.PRODUCER, attributes=attributes
+                f"create {task}", kind=trace.SpanKind.PRODUCER, attributes=attributes
             ),
         ):
             propagate.inject(headers)
 
     async def _trace_attempt(self, job: Job) -> AsyncIterator[None]:
         stack = contextlib.ExitStack()
-        span: Span = INVALID_SPAN
+        span: trace.Span = trace.INVALID_SPAN
         with _logging_errors():
             span = stack.enter_context(self._attempt_span(job))
         try:
@@ -170,7 +155,7 @@ class Tracing:
             raise
         except Exception as error:
             with _logging_errors():
-                span.set_status(StatusCode.ERROR)
+                span.set_status(trace.StatusCode.ERROR)
                 span.set_attribute("error.type", type(error).__qualname__)
                 if self._keys:
                     span.record_exception(error)
@@ -180,13 +165,13 @@ class Tracing:
                 stack.close()
 
     @contextlib.contextmanager
-    def _attempt_span(self, job: Job) -> Iterator[Span]:
+    def _attempt_span(self, job: Job) -> Iterator[trace.Span]:
         # Start from an empty context, or a job without headers would join the worker's own trace.
         token = context.attach(propagate.extract(job.headers, context.Context()))
         try:
             with self._tracer.start_as_current_span(
                 f"process {job.name}",
-                kind=SpanKind.CONSUMER,
+                kind=trace.SpanKind.CONSUMER,
                 attributes=_messaging("process", job.queue, job.name),
             ) as span:
                 span.set_attribute("fencepost.job.tries", job.tries)
@@ -215,7 +200,7 @@ class Tracing:
         if event.verdict == "rejected":
             span.set_attribute("fencepost.cache.reason", event.reason)
         elif event.verdict == "failed":
-            span.set_status(StatusCode.ERROR)
+            span.set_status(trace.StatusCode.ERROR)
             span.set_attribute("error.type", event.reason)
         span.end(end)
 

@@ -15,7 +15,6 @@ import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 from fencepost._libraries.django import undocumented
@@ -113,7 +112,7 @@ async def _loop_has_the_tenant(cache: Any) -> bool:
     if undocumented.thread_sensitive_context(sys.modules.get("asgiref.sync")) is None:
         return True
     try:
-        in_thread = await _in_request_thread(partial(_sample, cache))
+        in_thread = await _in_request_thread(functools.partial(_sample, cache))
     except RuntimeError as error:
         if outlived_request(error):
             return True

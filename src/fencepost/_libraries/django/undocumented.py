@@ -17,7 +17,6 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextvars import Context, ContextVar
-from functools import partial
 from itertools import chain
 from operator import attrgetter
 from threading import get_ident
@@ -60,7 +59,7 @@ def _reader_of(local: Any) -> Callable[[], Any]:
         trial.run(setattr, local, "value", trial)
         if trial.run(read) is trial:
             return read
-    return partial(getattr, local, "value", None)
+    return functools.partial(getattr, local, "value", None)
 
 
 def in_atomic_block(connection: Any) -> bool:
@@ -115,7 +114,7 @@ def call_first_on_commit(connection: Any, callback: Callable[[], None]) -> None:
 def add_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Callable[[], None]:
     """Wrap a connection's queries until the result is called."""
     connection.execute_wrappers.insert(0, wrapper)  # Django removes wrappers from the end.
-    return partial(connection.execute_wrappers.remove, wrapper)
+    return functools.partial(connection.execute_wrappers.remove, wrapper)
 
 
 def thread_sensitive_context(asgiref_sync: Any) -> Any:
@@ -182,7 +181,7 @@ def cache_backend_exists(caches: Any, alias: str) -> bool:
 def wrap_cache_client_class(backend: Any, wrapper: Callable[..., object]) -> None:
     """Make a ``RedisCache`` get its client from ``wrapper(class, ...)``, or else create its own."""
     if client_class := getattr(backend, "_class", None):
-        backend._class = partial(wrapper, client_class)
+        backend._class = functools.partial(wrapper, client_class)
 
 
 def copy_cache_client(client: Any, servers: object) -> object:
@@ -321,7 +320,7 @@ def around_row_write(model: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
     @functools.wraps(save_table)
     def wrapped(instance: Any, *args: Any, **kwargs: Any) -> Any:
         given = dict(zip(_SAVE_TABLE_PARAMETERS, args, strict=False)) | kwargs
-        write = partial(save_table, instance, *args, **kwargs)
+        write = functools.partial(save_table, instance, *args, **kwargs)
         return wrapper(instance, given["using"], given["raw"], write)
 
     vars(wrapped)["fencepost_wrapper"] = wrapper

@@ -6,17 +6,9 @@ from typing import Any, Final, Literal, TypeAlias
 from weakref import WeakKeyDictionary
 
 from fencepost import AsyncClient, Client, Refused, observe
-from fencepost.integrations._metrics import stats
-from fencepost.integrations._metrics.model import (
-    AnyClient,
-    Labels,
-    LabelValues,
-    Metric,
-    Samples,
-    check_client,
-)
+from fencepost.integrations._metrics import model, stats
+from fencepost.integrations._metrics.model import Labels, LabelValues, Metric, Samples
 from fencepost.local import LocalCache
-from fencepost.observe import Event, TermEnded, TermStarted
 from fencepost.observe.components import Components
 
 LocalCaches: TypeAlias = Mapping[str, LocalCache[Any, Any]]
@@ -50,9 +42,9 @@ class ProcessMetrics:
         self._totals: Samples = {}
         self._last_read = WeakKeyDictionary[object, dict[Metric, float]]()
 
-    def add(self, client: AnyClient) -> None:
+    def add(self, client: model.AnyClient) -> None:
         """Measure a client. Adding it again has no effect."""
-        check_client(client)
+        model.check_client(client)
         if client not in self._clients:
             self._clients.add(client)
             client.observe(self._on_event)
@@ -67,12 +59,12 @@ class ProcessMetrics:
             raise Refused("local_caches must map names to LocalCache objects")
         self._local_caches = {**self._local_caches, **caches}
 
-    def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: observe.Event) -> None:
         for metric, value, labels in measurements(event):
             self._record(metric, value, self._labels.values(metric, labels))
-        if isinstance(event, (TermStarted, TermEnded)):
+        if isinstance(event, (observe.TermStarted, observe.TermEnded)):
             terms = self._terms.setdefault(self._labels.values(_LEADER, [event.election]), set())
-            update = terms.add if isinstance(event, TermStarted) else terms.discard
+            update = terms.add if isinstance(event, observe.TermStarted) else terms.discard
             update((event.election, event.fence))
 
     def read(self) -> Samples:

@@ -99,7 +99,7 @@ def test_failure_to_connect_is_an_outage_after_the_database_has_returned(
     assert is_outage(refused.value)
 
     # Negative control: a probe alone finds a healthy database.
-    monkeypatch.setattr(runner, "raised_while_connecting", lambda _: False)
+    monkeypatch.setattr(runner.undocumented, "raised_while_connecting", lambda _: False)
     assert not is_outage(refused.value)
 
 

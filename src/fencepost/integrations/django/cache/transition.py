@@ -12,7 +12,6 @@ import functools
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cached_property, partialmethod
 from operator import methodcaller
 from typing import Any, Final
 from urllib.parse import quote
@@ -81,7 +80,7 @@ class TransitionCache(BaseCache):
         self.new = FencepostCache(location, {**params, "OPTIONS": options})
         self._flag = f"{self.new._prefix.removesuffix(':')}-switched:{alias}"
 
-    @cached_property
+    @functools.cached_property
     def old(self) -> Any:
         """The previous backend."""
         return caches[self._alias]
@@ -162,7 +161,7 @@ class TransitionCache(BaseCache):
             return math.inf
         return (limit * _USABLE_SHARE - int(fields[b"used_memory"])) * self._primaries
 
-    @cached_property
+    @functools.cached_property
     def _primaries(self) -> int:
         with contextlib.suppress(ResponseError):
             info = self.new._command(b"", "CLUSTER", "INFO")
@@ -247,8 +246,8 @@ class TransitionCache(BaseCache):
             second.zrem(key, *(member for member, _ in pairs), version=version)
         return next(iter(pairs), None) if count is None else pairs
 
-    zpopmin = partialmethod(_pop_sorted, "zpopmin")
-    zpopmax = partialmethod(_pop_sorted, "zpopmax")
+    zpopmin = functools.partialmethod(_pop_sorted, "zpopmin")
+    zpopmax = functools.partialmethod(_pop_sorted, "zpopmax")
 
     def clear(self) -> None:
         """Delete the entries of both caches, without flushing a database that they share."""
@@ -367,7 +366,7 @@ def _in_thread(name: str) -> Any:
 
 for _name in (*_READS, *_WRITES):
     _method = TransitionCache._read if _name in _READS else TransitionCache._write
-    setattr(TransitionCache, _name, partialmethod(_method, _name))
+    setattr(TransitionCache, _name, functools.partialmethod(_method, _name))
 # BaseCache provides the other async methods.
 for _name in ("set", "incr", "ttl", "delete_pattern"):
     setattr(TransitionCache, f"a{_name}", _in_thread(_name))
