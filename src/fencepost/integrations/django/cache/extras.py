@@ -41,7 +41,7 @@ class ExtraMethods(CacheBase):
     def client(self) -> RawAccess:
         """An object whose ``get_client()`` returns a redis-py client."""
         raw = _lazy.load("fencepost.integrations.django.cache.raw")
-        access: RawAccess = raw.RawAccess(self._options.guard, self._options.raw)
+        access: RawAccess = raw.RawAccess(self._guard, self._options.raw)
         return access
 
     def get_master_client(self) -> Any:
@@ -171,7 +171,7 @@ class ExtraMethods(CacheBase):
             with self._deferring(effect):
                 self._run(0, operation, *args, effect=effect)
         except SERVER_FAILURES as error:  # The transaction has ended, so it must not fail.
-            missed.record(self._options.guard, effect, error)
+            missed.record(self._guard, effect, error)
 
     def lock(
         self,
@@ -204,7 +204,7 @@ class ExtraMethods(CacheBase):
         name = f"django:{self.make_key(key, version)}"
         ttl = min(max(seconds(timeout or 10), 0.1), 86_400)  # A lease must be in this range.
         lock = self._native.lock(name, ttl=ttl)
-        lock._client = self._options.guard.wrap(self._native)  # noqa: SLF001
+        lock._client = self._guard.wrap(self._native)  # noqa: SLF001
         return CacheLock(lock, blocking, blocking_timeout, thread_local, timeout)
 
 
