@@ -5,7 +5,6 @@ from typing import Final
 from redis import exceptions as redis
 
 from fencepost import errors
-from fencepost.integrations.django.translation import translating as translating
 
 
 class Unavailable(errors.Unavailable, redis.ConnectionError):
@@ -68,8 +67,8 @@ def translate(error: errors.FencepostError, timed_out: bool = False) -> errors.F
         kind = ServerError
     if kind is None:
         return error
-    translated: errors.FencepostError = (_TIMED_OUT.get(kind, kind) if timed_out else kind)(
-        str(error)
-    )
+    if timed_out:
+        kind = _TIMED_OUT.get(kind, kind)
+    translated = kind(str(error))
     vars(translated).update(vars(error))
     return translated

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, Self
@@ -54,9 +54,8 @@ class ExtraMethods(CacheBase):
 
     def pexpire(self, key: Any, timeout: Timeout, version: int | None = None) -> bool:
         """Give a value a new timeout in milliseconds, and return whether it exists."""
-        return self.expire(
-            key, timeout / 1000 if isinstance(timeout, int | float) else timeout, version
-        )
+        timeout = timeout / 1000 if isinstance(timeout, int | float) else timeout
+        return self.expire(key, timeout, version)
 
     def expire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
         """Expire a value at a datetime or a Unix time, and return whether it exists."""
@@ -324,9 +323,8 @@ class ContainerMethods(CacheBase):
         version_keys: int | None = None,
     ) -> int:
         """Store the difference of sets in ``dest``, and return its size."""
-        return self._count(
-            "SDIFFSTORE", self._key(dest, version_dest), self._keys(keys, version_keys)
-        )
+        name = self._key(dest, version_dest)
+        return self._count("SDIFFSTORE", name, self._keys(keys, version_keys))
 
     def sinterstore(self, dest: Any, *keys: Any, version: int | None = None) -> int:
         """Store the intersection of sets in ``dest``, and return its size."""
@@ -334,9 +332,8 @@ class ContainerMethods(CacheBase):
 
     def sunionstore(self, destination: Any, *keys: Any, version: int | None = None) -> int:
         """Store the union of sets in ``destination``, and return its size."""
-        return self._count(
-            "SUNIONSTORE", self._key(destination, version), self._keys(keys, version)
-        )
+        name = self._key(destination, version)
+        return self._count("SUNIONSTORE", name, self._keys(keys, version))
 
     def hset(
         self,
@@ -375,9 +372,8 @@ class ContainerMethods(CacheBase):
         return int(self._command(0, name, key, *args)) if args else 0
 
     def _pick(self, name: str, key: Any, count: int | None, version: int | None) -> Iterator[Any]:
-        return _members(
-            self._command((), name, self._key(key, version), 1 if count is None else count)
-        )
+        reply = self._command((), name, self._key(key, version), 1 if count is None else count)
+        return _members(reply)
 
     def _combine(self, name: str, keys: tuple[Any, ...], version: int | None) -> set[Any]:
         try:
@@ -407,12 +403,7 @@ class CacheLock:
     """
 
     def __init__(
-        self,
-        lock: Lock,
-        blocking: bool,
-        wait: float | timedelta | None,
-        thread_local: bool,
-        timeout: float | timedelta | None = None,
+        self, lock: Lock, blocking: bool, wait: Timeout, thread_local: bool, timeout: Timeout
     ) -> None:
         self.name = lock.name.removeprefix("django:")
         self.timeout = timeout
@@ -433,7 +424,7 @@ class CacheLock:
         self,
         sleep: float | None = None,
         blocking: bool | None = None,
-        blocking_timeout: float | timedelta | None = None,
+        blocking_timeout: Timeout = None,
     ) -> bool:
         """Return whether the lock was acquired. The arguments override those of ``cache.lock()``."""
         blocking = self._blocking if blocking is None else blocking

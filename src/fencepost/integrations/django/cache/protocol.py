@@ -230,9 +230,8 @@ def _remove(
     *keys: str, remember_ms: int = REMEMBER_MS, only_loaded: bool | str = False
 ) -> Call[Any]:
     names = tuple(name for key in keys for name in (key, changes.of_entry(key)))
-    return REMOVE(
-        names, (remember_ms, only_loaded if isinstance(only_loaded, str) else int(only_loaded))
-    )
+    selection = only_loaded if isinstance(only_loaded, str) else int(only_loaded)
+    return REMOVE(names, (remember_ms, selection))
 
 
 def _record_change(record: str) -> Call[Any]:

@@ -166,9 +166,8 @@ class SortedSetMethods(ContainerMethods):
         self, key: Any, version: int | None, args: list[Any], withscores: bool, cast: Cast
     ) -> list[Any]:
         reply = self._command((), "ZRANGE", self._key(key, version), *args, "WITHSCORES")
-        return (
-            _scored(reply, cast) if withscores else [member for member, _ in _scored(reply, float)]
-        )
+        pairs = _scored(reply, cast if withscores else float)
+        return pairs if withscores else [member for member, _ in pairs]
 
 
 def _limit(start: int | None, num: int | None) -> list[Any]:

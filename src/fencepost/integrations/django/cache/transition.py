@@ -282,9 +282,8 @@ class TransitionCache(BaseCache):
             value = self.old.get(key, MISSING, version)
             return value, 0 if value is MISSING else self.new._expiry(self.source.ttl(key, version))
 
-        self.new._run(
-            None, protocol.mirror, self.new._key(key, version), read, self.new._compressor
-        )
+        name = self.new._key(key, version)
+        self.new._run(None, protocol.mirror, name, read, self.new._compressor)
 
     def _copy_any(self, key: str, version: Any) -> None:
         kind, name = self.source.kind(key, version), self.new._key(key, version)
@@ -296,9 +295,8 @@ class TransitionCache(BaseCache):
         if kind == "set":
             members = self.old.smembers(key, version=version)
             self.new.sadd(key, *members, version=version)
-            self.new.srem(
-                key, *(members - self.old.smembers(key, version=version)), version=version
-            )
+            removed = members - self.old.smembers(key, version=version)
+            self.new.srem(key, *removed, version=version)
         elif kind == "zset":
             self._copy_sorted(key, version)
         elif kind == "hash":
@@ -464,9 +462,9 @@ class OldCache:
 
     def kind(self, key: str, version: Any) -> str:
         """Return the Redis type of an entry. An absent one counts as a string."""
-        kind = (
-            b"none" if self._redis is None else self._redis.type(self._cache.make_key(key, version))
-        )
+        if self._redis is None:
+            return "string"
+        kind = self._redis.type(self._cache.make_key(key, version))
         return "string" if kind == b"none" else kind.decode()
 
     def fields(self, key: str, version: Any) -> dict[bytes, Any]:
@@ -477,11 +475,9 @@ class OldCache:
     def ttl(self, key: str, version: Any) -> Any:
         """Return an entry's remaining seconds or None. Outside Redis, assume its usual timeout."""
         if self._redis is None:
-            return (
-                settings.SESSION_COOKIE_AGE
-                if sessions.is_session(key)
-                else self._cache.default_timeout
-            )
+            if sessions.is_session(key):
+                return settings.SESSION_COOKIE_AGE
+            return self._cache.default_timeout
         ttl_ms = self._redis.pttl(self._cache.make_key(key, version))
         return None if ttl_ms == -1 else ttl_ms / 1000
 
