@@ -3,7 +3,8 @@
 ``api`` has the classes, which share ``base``. ``store`` saves to ``tables``.
 """
 
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any, Final, cast
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -37,26 +38,22 @@ _instances: Final[dict[object, Any]] = {}
 
 def get_likes(name: str) -> ModelLikes:
     """Return the process's like cache for an entry of ``FENCEPOST["LIKES"]``. This does no I/O."""
-    likes: ModelLikes = _instance(ModelLikes, get_client(), name)
-    return likes
+    return _instance(ModelLikes, get_client(), name)
 
 
 def get_async_likes(name: str) -> AsyncModelLikes:
     """Return the async like cache for an entry of ``FENCEPOST["LIKES"]``. This does no I/O."""
-    likes: AsyncModelLikes = _instance(AsyncModelLikes, get_async_client(), name)
-    return likes
+    return _instance(AsyncModelLikes, get_async_client(), name)
 
 
 def get_reactions(name: str) -> ModelReactions:
     """Return the process's cache for an entry of ``LIKES`` that has a ``KIND``. This does no I/O."""
-    reactions: ModelReactions = _instance(ModelReactions, get_client(), name)
-    return reactions
+    return _instance(ModelReactions, get_client(), name)
 
 
 def get_async_reactions(name: str) -> AsyncModelReactions:
     """Return the async cache for an entry of ``LIKES`` that has a ``KIND``. This does no I/O."""
-    reactions: AsyncModelReactions = _instance(AsyncModelReactions, get_async_client(), name)
-    return reactions
+    return _instance(AsyncModelReactions, get_async_client(), name)
 
 
 def cache_of(name: str) -> ModelLikes | ModelReactions:
@@ -69,7 +66,7 @@ def store_of(name: str) -> ModelStore:
     return ModelStore(LikeModels(name))
 
 
-def _instance(api: Any, client: Any, name: str) -> Any:
+def _instance[T](api: Callable[..., T], client: Any, name: str) -> T:
     # A router's answer can change with each request, but the cache's keys belong to one database.
     using = next((each.using for each in watched_schemas if each.name == name), None)
     identity = (api, client, name, get_engine(using or database_of(name)))
@@ -87,4 +84,4 @@ def _instance(api: Any, client: Any, name: str) -> Any:
         likes = api(get_guard().wrap(client), name, store=store, options=options)
         client._components.add(likes)
         _instances.setdefault(identity, likes)
-    return _instances[identity]
+    return cast("T", _instances[identity])

@@ -31,7 +31,7 @@ from fencepost.likes.aio import AsyncLikesBase
 from fencepost.likes.base import LikesBase, engine_of, require_kinds
 from fencepost.likes.engine.assembly import LikeEngine
 from fencepost.likes.engine.reader import FAILURES
-from fencepost.likes.kinds import kinds_of
+from fencepost.likes.kinds import Kind, kinds_of
 from fencepost.likes.pending import StateChange, Tally, after, count_after
 from fencepost.likes.protocol.layout import LikeStatus, status_of
 from fencepost.likes.reactions.results import to_status
@@ -46,6 +46,7 @@ _NO_LIKES: Final = LikeStatus(False, 0)
 
 type Item = Id | models.Model
 type User = Id | models.Model | AnonymousUser
+type AnyKind = Kind | models.Model
 
 _PROBE_DELAYS: Final = (0, 0.01, 0.02, 0.04, 0.08)  # A flush releases its locks within this time.
 
