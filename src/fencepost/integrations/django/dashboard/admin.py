@@ -24,12 +24,10 @@ class DashboardAdmin(admin.ModelAdmin):
 
     def get_urls(self) -> list[Any]:
         """Return the dashboard's pages instead of those of a model."""
-        view = self.admin_site.admin_view(
-            self._respond
-        )  # It checks the sign-in and the CSRF token.
-        view.login_url = reverse_lazy(
-            f"{self.admin_site.name}:login"
-        )  # For LoginRequiredMiddleware.
+        # The admin's wrapper checks the sign-in and the CSRF token.
+        view = self.admin_site.admin_view(self._respond)
+        # LoginRequiredMiddleware reads this attribute.
+        view.login_url = reverse_lazy(f"{self.admin_site.name}:login")
         return [
             path("", view, name="fencepost_dashboard_dashboard_changelist"),
             path("<path:page>", view),

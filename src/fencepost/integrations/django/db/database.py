@@ -109,7 +109,7 @@ def _create_engine(wrapper: Any) -> Engine:
         event.listen(engine, "checkout", partial(_reject_replaced_file, name))
     else:
         destination = _destinations[engine] = Destination(wrapper, open_wrapper)
-        event.listen(engine, "checkout", partial(_reject_replaced_server, destination))
+        event.listen(engine, "checkout", destination.on_checkout)
     return engine
 
 
@@ -117,17 +117,6 @@ def _reject_replaced_file(path: str, _connection: Any, record: Any, _proxy: Any)
     inode = _inode(path)
     if record.info.setdefault(_IDENTITY, inode) != inode:
         raise DisconnectionError  # The pool opens another connection.
-
-
-def _reject_replaced_server(
-    destination: Destination, _connection: Any, record: Any, _proxy: Any
-) -> None:
-    if _IDENTITY not in record.info:
-        record.info[_IDENTITY] = destination.ask(record.info[_WRAPPER])
-    elif record.info[_IDENTITY] != destination.identity:
-        raise DisconnectionError
-    else:
-        destination.check_in_background()
 
 
 def _connect(template: Any, database: object) -> Any:
@@ -241,9 +230,13 @@ class Destination:
         except Exception:  # A server that refuses new connections may still serve the open ones.
             self._answered_at = time.monotonic()
 
-    def check_in_background(self) -> None:
-        """Run ``check`` without waiting for it."""
-        if self._has_expired(max(self._answered_at, self._started_at)) and not uwsgi.is_loading():
+    def on_checkout(self, _connection: Any, record: Any, _proxy: Any) -> None:
+        """Reject a pooled connection to a replaced server, or else ``check`` without waiting for it."""
+        if _IDENTITY not in record.info:
+            record.info[_IDENTITY] = self.ask(record.info[_WRAPPER])
+        elif record.info[_IDENTITY] != self.identity:
+            raise DisconnectionError
+        elif self._has_expired(max(self._answered_at, self._started_at)) and not uwsgi.is_loading():
             self._started_at = time.monotonic()
             with contextlib.suppress(RuntimeError):  # The interpreter is exiting.
                 threading.Thread(target=self.check, name="fencepost-database", daemon=True).start()

@@ -42,10 +42,8 @@ def _home() -> dict[str, str]:
     for alias in sorted(framework.task_backends, key=lambda alias: alias != "default"):
         if isinstance(backend := framework.task_backends[alias], FencepostBackend):
             queues = backend.queues or ["default"]
-            return {
-                "backend": alias,
-                "queue_name": "default" if "default" in queues else min(queues),
-            }
+            queue = "default" if "default" in queues else min(queues)
+            return {"backend": alias, "queue_name": queue}
     raise ImproperlyConfigured("TASKS has no FencepostBackend")
 
 
@@ -89,9 +87,8 @@ def _attempt(outgoing: Outgoing, codes: dict[str, int]) -> Exception | None:
         answer = getattr(outgoing.message, "anymail_status", None)
         statuses = answer.status if answer and answer is not earlier else None
         if not statuses or statuses <= _ANYMAIL_REFUSED:
-            return (Rejected if statuses or _is_permanent(error) else NotDelivered)(
-                _describe(error)
-            )
+            kind = Rejected if statuses or _is_permanent(error) else NotDelivered
+            return kind(_describe(error))
         log.warning(
             "the provider accepted a mail, and then its backend raised %s", _describe(error)
         )

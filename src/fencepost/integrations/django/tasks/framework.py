@@ -26,7 +26,6 @@ LOGGER = _PACKAGE
 base = import_module(f"{_PACKAGE}.base")
 exceptions = import_module(f"{_PACKAGE}.exceptions")
 signals = import_module(f"{_PACKAGE}.signals")
-normalize_json = import_module(
-    "django_tasks.utils" if _BACKPORT else "django.utils.json"
-).normalize_json
+_json = import_module("django_tasks.utils" if _BACKPORT else "django.utils.json")
+normalize_json = _json.normalize_json
 BaseTaskBackend: Any = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend

@@ -134,11 +134,9 @@ def save(
     """Store the call and an attempt for ``ttl`` seconds, shorten ``earlier``, and return all fields."""
     encode = msgspec.json.encode
     field = (0, b"") if attempt is None else (attempt.fence, encode(attempt))
-    request = _RECORD(
-        (_key(guard, id),), (encode(call), *field, int(ttl * 1000), *_shortened(earlier, attempt))
-    )
+    arguments = (encode(call), *field, int(ttl * 1000), *_shortened(earlier, attempt))
     port = guard.port if attempt is None else guard.worker_port
-    return run_sync(port.run(request))
+    return run_sync(port.run(_RECORD((_key(guard, id),), arguments)))
 
 
 def finish_replaced(guard: Guard, id: str, ttl: float) -> None:

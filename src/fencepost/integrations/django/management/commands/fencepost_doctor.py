@@ -51,9 +51,8 @@ class Command(BaseCommand):
             (_, client), *cache_servers = _servers()
             findings = _check_server(client)
             reachable = client if is_reachable(findings) else None
-            findings += _check_databases(
-                options["table"] or [], reachable, max_late, accepts_jobs(findings)
-            )
+            tables = options["table"] or []
+            findings += _check_databases(tables, reachable, max_late, accepts_jobs(findings))
         except ImportError as error:
             raise CommandError(f"{error}; install fencepost's sql extra") from error
         except (FencepostError, ImproperlyConfigured) as error:
@@ -78,11 +77,8 @@ class Command(BaseCommand):
             raise CommandError("the deployment did not pass")
 
     def _colour(self, level: Level, label: str) -> str:
-        styles = {
-            "danger": self.style.ERROR,
-            "warning": self.style.WARNING,
-            "ok": self.style.SUCCESS,
-        }
+        style = self.style
+        styles = {"danger": style.ERROR, "warning": style.WARNING, "ok": style.SUCCESS}
         return str(styles.get(level, str)(label))
 
 
