@@ -26,12 +26,12 @@ async def call(function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
     key = asgiref_sync and asgiref_sync.ThreadSensitiveContext()
     variables = undocumented.variables_for_own_thread(asgiref_sync, key) if key else {}
     tokens = [variable.set(value) for variable, value in {**variables, needed: False}.items()]
-    waits = False
+    waits = True
     try:
-        result = await function(*args)
-        waits = True
-    except Exception:
-        waits = True  # After a timeout, retries must not pile up threads with stuck queries.
+        return await function(*args)
+    except BaseException as error:
+        # After a timeout, retries must not pile up threads with stuck queries.
+        waits = isinstance(error, Exception)
         raise
     finally:
         with contextlib.suppress(ValueError):  # The garbage collector ends an abandoned task.
@@ -45,4 +45,3 @@ async def call(function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
                 executor.shutdown(wait=False)
                 if waits:
                     await asyncio.shield(asyncio.wrap_future(closed))
-    return result

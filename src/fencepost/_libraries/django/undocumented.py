@@ -167,9 +167,8 @@ def call_outside_loop[T](function: Callable[[], T]) -> T:
 
 def is_from_thread_executor(error: BaseException) -> bool:
     """Return whether the executor of ``async_to_sync`` has itself raised an error."""
-    modules = [
-        frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)
-    ]
+    frames = traceback.walk_tb(error.__traceback__)
+    modules = [frame.f_globals.get("__name__") for frame, _ in frames]
     return isinstance(error, RuntimeError) and modules[-1:] == ["asgiref.current_thread_executor"]
 
 

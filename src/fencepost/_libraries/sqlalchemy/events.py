@@ -50,10 +50,12 @@ def before_begin(listener: TransactionListener) -> TransactionListener:
 
 
 def after_end(
-    listener: Callable[[Connection, bool], None],
-    before: Callable[[Connection, bool], None] | None = None,
+    listener: Callable[[Connection, bool], None], before: Callable[[Connection, bool], None]
 ) -> None:
-    """Call a listener when a connection's transaction has ended, with whether it has committed."""
+    """Call a listener when a connection's transaction has ended, with whether it has committed.
+
+    ``before`` is called first, with whether the transaction is about to commit.
+    """
 
     def wrap(method: Callable[[RootTransaction], None], commits: bool) -> Any:
         @functools.wraps(method)
@@ -61,8 +63,7 @@ def after_end(
             if self.connection.get_transaction() is not self:
                 return method(self)
             try:
-                if before:
-                    before(self.connection, commits)
+                before(self.connection, commits)
                 method(self)
             except BaseException:
                 listener(self.connection, False)

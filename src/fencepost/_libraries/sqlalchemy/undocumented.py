@@ -207,9 +207,8 @@ def conflict_updates(insert: Any) -> list[tuple[list[Any], dict[Any, Any]]]:
         if each.__visit_name__ == "on_duplicate_key_update":
             updates.append(([], dict(each.update)))
         elif each.__visit_name__ != "on_conflict_do_nothing":
-            updates.append(
-                ([*(each.inferred_target_elements or ())], dict(each.update_values_to_set))
-            )
+            target = [*(each.inferred_target_elements or ())]
+            updates.append((target, dict(each.update_values_to_set)))
     return updates
 
 

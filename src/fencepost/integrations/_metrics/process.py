@@ -53,10 +53,9 @@ class ProcessMetrics:
 
     def add_local_caches(self, caches: LocalCaches) -> None:
         """Measure in-process caches, which belong to no client."""
-        if not all(
-            isinstance(name, str) and isinstance(caches[name], LocalCache) for name in caches
-        ):
-            raise Refused("local_caches must map names to LocalCache objects")
+        for name in caches:
+            if not (isinstance(name, str) and isinstance(caches[name], LocalCache)):
+                raise Refused("local_caches must map names to LocalCache objects")
         self._local_caches = {**self._local_caches, **caches}
 
     def _on_event(self, event: observe.Event) -> None:

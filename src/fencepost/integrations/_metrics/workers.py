@@ -107,9 +107,8 @@ def _decode(data: bytes) -> _Snapshots:
 def _read_registry() -> _Snapshots:
     snapshots: _Snapshots = {}
     for family in REGISTRY.collect():
-        snapshot = snapshots.setdefault(
-            family.name, _Snapshot(family.documentation, family.type, {})
-        )
+        empty = _Snapshot(family.documentation, family.type, {})
+        snapshot = snapshots.setdefault(family.name, empty)
         for sample in family.samples:
             if sample.name != f"{family.name}_created":  # Timestamps cannot be added up.
                 snapshot.values[sample.name, tuple(sample.labels.items())] = float(sample.value)
