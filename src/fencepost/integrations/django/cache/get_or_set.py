@@ -19,7 +19,6 @@ As in ``fencepost.cache``, a caller waits for at most two loads that are not sto
 
 import contextlib
 import math
-import pkgutil
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -32,12 +31,12 @@ from fencepost.cache.protocol.lease import SHARED_LOADS
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, UNCOMMITTED, Arrival
 from fencepost.cache.views.requests import EarlierReads, Request
 from fencepost.errors import FencepostError
-from fencepost.integrations.django.cache import changes, serializer
+from fencepost.integrations.django.cache import changes, protocol, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS
 from fencepost.integrations.django.cache.protocol import CLAIM, MISSING, Expiry, get_call, swap
 from fencepost.integrations.django.db.waiter_view import WaiterView
 from fencepost.observe import log
-from fencepost.port import Call, Cancelled, Port, command, script
+from fencepost.port import Call, Cancelled, Port, command
 
 _GRACE_MS: Final = 3_600_000  # A load can still publish for this long after its lease.
 _SUCCESSOR_LEASES: Final = 2
@@ -52,9 +51,7 @@ _unstored: Final[set[str]] = set()
 """The keys whose last load in this process was not stored, because its transaction had written."""
 _warned: Final[set[str]] = set()
 
-COUNT_FAILURE: Final = script(
-    (pkgutil.get_data(__package__, "lua/count_failure.lua") or b"").decode()
-)
+COUNT_FAILURE: Final = protocol.read_script("count_failure")
 _DOWN_AFTER: Final = 2  # A single failure must not cause a later stampede.
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 from fencepost._core.iterables import batches
 from fencepost._core.outage import IndependentSteps, ScanCursor, with_fallback
-from fencepost._core.script import load_script
+from fencepost._core.script import Script, load_script
 from fencepost.cache.protocol.clear_log import encode_scope, note_clear
 from fencepost.cache.protocol.context import run_all
 from fencepost.cache.views.requests import note_changes
@@ -23,10 +23,14 @@ from fencepost.port import Call, Port, command, script
 Expiry: TypeAlias = int | Literal["never"]
 """A TTL in milliseconds. With 0, the entry expires at once."""
 
-CLAIM, SWAP, INCREMENT, EXPIRE, REMOVE, INSPECT, FILL = (
-    script((pkgutil.get_data(__package__, f"lua/{name}.lua") or b"").decode())
-    for name in ("claim", "swap", "increment", "expire", "remove", "inspect", "fill")
-)
+
+def read_script(name: str) -> Script[Any]:
+    """Return a script of this package's ``lua`` folder. It cannot include snippets."""
+    return script((pkgutil.get_data(__package__, f"lua/{name}.lua") or b"").decode())
+
+
+CLAIM, SWAP, INCREMENT = map(read_script, ("claim", "swap", "increment"))
+EXPIRE, REMOVE, INSPECT, FILL = map(read_script, ("expire", "remove", "inspect", "fill"))
 RECORD_PATTERN: Final = load_script(__package__, "record_pattern", int, "fencepost.cache")
 MISSING: Final = object()
 _SCAN_PAGE: Final = 500

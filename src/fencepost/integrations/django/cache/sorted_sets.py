@@ -1,6 +1,5 @@
 """The methods that django-redis adds for sorted sets."""
 
-import pkgutil
 from collections.abc import Callable, Iterable, Mapping
 from itertools import batched
 from typing import Any, Final
@@ -8,13 +7,12 @@ from typing import Any, Final
 from fencepost.errors import Refused
 from fencepost.integrations.django.cache import serializer
 from fencepost.integrations.django.cache.extras import ContainerMethods
-from fencepost.integrations.django.cache.protocol import MISSING
-from fencepost.port import script
+from fencepost.integrations.django.cache.protocol import MISSING, read_script
 
 type Bound = float | str
 type Cast = Callable[[Any], Any]
 
-_RENAME: Final = script((pkgutil.get_data(__package__, "lua/rename_member.lua") or b"").decode())
+_RENAME: Final = read_script("rename_member")
 
 
 class SortedSetMethods(ContainerMethods):
