@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from fencepost._transactions import django
 from fencepost._transactions.base import tick
-from fencepost._transactions.statements import may_write as may_write
 from fencepost.cache.views import uncommitted
 from fencepost.cache.views.requests import EarlierReads
 

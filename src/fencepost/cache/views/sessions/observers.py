@@ -133,7 +133,8 @@ class LoadObserver:
         """Return whether the loader has kept a connection, other than in a session of its caller."""
         for reference in self._opened:
             if (connection := reference()) is not None and not connection.closed:
-                session = session_of(connection)
+                transaction = of_connection(connection)
+                session = transaction.session if transaction else None
                 if session is None or not self._belongs_to_caller(session):
                     return True
         return False
@@ -273,9 +274,3 @@ def keeps_rows(session: Session, state: SessionState) -> bool:
     # Every session comes here, so only one that uses a cache pays for a scan of all its rows.
     limit = len(rows) if state.uses_cache else _MAX_SCANNED
     return len(rows) > limit or not all(row.expired for row in row_states(session))
-
-
-def session_of(connection: Connection) -> Session | None:
-    """Return the session that is using a connection's transaction, if there is one."""
-    transaction = of_connection(connection)
-    return transaction.session if transaction else None
