@@ -21,8 +21,8 @@ from fencepost._core.forks import PerProcess
 from fencepost._core.port import run_sync
 from fencepost._libraries.asyncio import detach, new_task
 from fencepost.cache.options import CacheOptions
-from fencepost.cache.protocol.context import UNREACHABLE
-from fencepost.errors import FencepostError, LockTimeout, Overloaded, ServerError
+from fencepost.cache.protocol.context import SERVER_FAILURES
+from fencepost.errors import FencepostError, LockTimeout, Overloaded
 from fencepost.lock import AsyncLease, AsyncSemaphore, Lease, Semaphore
 from fencepost.lock.context import SemaphoreFactory
 
@@ -31,7 +31,6 @@ _MAX_HOLD: Final = 3600.0
 """Seconds after which a process in which no load returns loses its permits."""
 _RELEASE_WAIT: Final = 0.1
 """Seconds that a thread waits for the release of its permit."""
-_NO_PERMIT: Final = (LockTimeout, *UNREACHABLE, Overloaded, ServerError)
 
 
 class TooManyLoads(Overloaded):
@@ -214,8 +213,16 @@ class _Permits[L: (AsyncLimiter, SyncLimiter), S, P](PerProcess):
             if not (self._load_when_down and self._server_down()):
                 permit = await self._take(timeout)
             admitted = True
-        except _NO_PERMIT as error:
-            admitted = self._may_load_after(error, wait)
+        except LockTimeout as error:
+            if wait:
+                raise TooManyLoads(
+                    f"too many concurrent loads ({self._total} running in all processes); "
+                    "increase max_loads_total if the data source can handle more"
+                ) from error
+        except SERVER_FAILURES:
+            if not self._load_when_down:
+                raise
+            admitted = True
         finally:
             if not admitted:
                 self._local.release()
@@ -224,19 +231,6 @@ class _Permits[L: (AsyncLimiter, SyncLimiter), S, P](PerProcess):
             else:
                 self._permits.appendleft(permit)
         return admitted
-
-    def _may_load_after(self, error: Exception, wait: bool) -> bool:
-        """Return whether to load without a permit after ``error``, or raise."""
-        if isinstance(error, LockTimeout):
-            if not wait:
-                return False
-            raise TooManyLoads(
-                f"too many concurrent loads ({self._total} running in all processes); "
-                "increase max_loads_total if the data source can handle more"
-            ) from error
-        if not self._load_when_down:
-            raise error
-        return True
 
     def _pop(self) -> P | None:
         """Return a permit to release. Loads without a permit are counted as finishing first.
