@@ -14,17 +14,7 @@ value in between.
 import asyncio
 import contextlib
 import weakref
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Collection,
-    Container,
-    Coroutine,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from operator import call
@@ -54,7 +44,7 @@ pending: Final[set[weakref.ref[_Waiting]]] = set()
 
 
 def after(
-    transactions: Sequence[Transaction],
+    transactions: Collection[Transaction],
     cache: Removals[Any],
     entries: Targets,
     *,
@@ -69,7 +59,7 @@ def after(
 
 
 def after_unclaimed(
-    own: Sequence[Transaction], cache: Removals[Any], entries: Targets, *, hard: bool
+    own: Collection[Transaction], cache: Removals[Any], entries: Targets, *, hard: bool
 ) -> None:
     """Invalidate entries at the end of each unclaimed transaction that writes, other than ``own``.
 
@@ -141,6 +131,8 @@ def _original(cache: CacheBase[Any]) -> Removals[Any]:
 class _Waiting:
     """The invalidations of one transaction."""
 
+    _may_be_foreign = False  # Whether they may belong to another request instead.
+
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
         self._by_cache: dict[Removals[Any], Invalidation] = {}
@@ -184,14 +176,17 @@ class _Waiting:
         caller: int | None,
     ) -> None:
         """Keep the values of a ``caller`` that has invalidated. None is the transaction's user."""
-        own = self._by_cache.get(cache)
-        if own is not None and (caller is None or caller in self._callers):
+        if (own := self._by_cache.get(cache)) is None:
+            return
+        if caller is None or caller in self._callers:
             # A rollback makes a value wrong that is set after a write.
             step = self._transaction.step() if has_written else None
             self._keep(own, tokens, tokens if own.has_groups else own.entries, step)
+        if self._may_be_foreign:
+            self._keep(own, tokens, own.entries, None)
 
     def _keep(
-        self, own: Invalidation, tokens: Mapping[str, str], keys: Container[Any], step: Step | None
+        self, own: Invalidation, tokens: Mapping[str, str], keys: Collection[Any], step: Step | None
     ) -> None:
         own.tokens.update((key, (token, tick())) for key, token in tokens.items())
         sets = self._sets.setdefault(own.cache, {})
@@ -221,16 +216,7 @@ class _Waiting:
 class _IfWritten(_Waiting):
     """The invalidations that may belong to a transaction, or to another request."""
 
-    def spare(
-        self,
-        cache: Removals[Any],
-        tokens: Mapping[str, str],
-        has_written: bool,
-        caller: int | None,
-    ) -> None:
-        super().spare(cache, tokens, has_written, caller)
-        if (own := self._by_cache.get(cache)) is not None:
-            self._keep(own, tokens, own.entries, None)
+    _may_be_foreign = True
 
     def _end(self) -> None:
         if self._transaction.last_write:
@@ -340,7 +326,7 @@ class Invalidation:
 _Stage: TypeAlias = Callable[[Invalidation], Coroutine[Any, Any, None]]
 
 
-def send(group: Iterable[Invalidation]) -> None:
+def send(group: Collection[Invalidation]) -> None:
     """Apply invalidations without an event loop."""
     # An import may have closed a client per row, and each needs a connection.
     parts = grouped((each.cache._client.closed and each.cache._client, each) for each in group)
@@ -348,7 +334,7 @@ def send(group: Iterable[Invalidation]) -> None:
         _send_together(part)
 
 
-def _send_together(group: Iterable[Invalidation]) -> None:
+def _send_together(group: Collection[Invalidation]) -> None:
     with contextlib.ExitStack() as ports:
         reachable = []
         for each in group:
