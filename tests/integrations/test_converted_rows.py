@@ -552,7 +552,7 @@ def test_write_through_does_not_hide_a_time_limit_during_its_last_call(client, m
     async def interrupted(*_):
         raise SoftTimeLimit
 
-    monkeypatch.setattr(write, "_end_with_value", interrupted)
+    monkeypatch.setattr(write._SourceWrite, "end_with_value", interrupted)
     with pytest.raises(SoftTimeLimit):
         client.cache("users").write_through(1, "Ann", lambda _: None)
 

@@ -253,7 +253,9 @@ class CacheWorld:
             source.state = Source(source.state.value + 1, source.state.lagging)
 
         async def work(io: SimPort) -> None:
-            await write._save(io, self.ctx, KEY, save)
+            await write._SourceWrite(io, self.ctx, KEY, write._REFUSE, write.WriteState()).save(
+                save
+            )
             await io.run(commands.delete(self.keys.intents))
 
         return work
