@@ -209,16 +209,12 @@ class Store:
             evicted = self.policy.reweigh(entry, weight)
         if expires_at is not None and (recorded is None or recorded > expires_at):
             self.expiry.add(entry, expires_at, len(self.table))
-        for victim in evicted:
-            removed.append(self._evict(victim))
+        for victim in evicted:  # The policy has already removed them.
+            del self.table[victim.key]
+            self.weight -= victim.weight
+            self.evicted += 1
+            removed.append((victim, "evicted"))
         return removed
-
-    def _evict(self, entry: Entry) -> tuple[Entry, Cause]:
-        """Remove an entry that the policy has evicted."""
-        del self.table[entry.key]
-        self.weight -= entry.weight
-        self.evicted += 1
-        return entry, "evicted"
 
     def _remove(self, entry: Entry) -> None:
         del self.table[entry.key]
