@@ -160,12 +160,10 @@ def simulate(
         return min(max(1 - len(trace) * (1 - hit) / expected, 0.0), 1.0)
 
     keys = len(set(trace))
-    chosen = sizes or sorted(
-        {
-            max(round(keys * fraction / sampled), round(1 / sampled))
-            for fraction in _DEFAULT_SIZE_FRACTIONS
-        }
-    )
+    chosen = sizes or [
+        max(round(keys * fraction / sampled), round(1 / sampled))
+        for fraction in _DEFAULT_SIZE_FRACTIONS
+    ]
     ratios: dict[int, dict[str, float]] = {}
     for size in sorted(set(chosen)):
         scaled = round(size * sampled)
