@@ -30,7 +30,7 @@ from fencepost._serialization.codec import Undecodable
 from fencepost.cache.arguments import ReadOptions
 from fencepost.cache.protocol.context import CacheContext, Loader
 from fencepost.cache.protocol.lease import LoadLease, RefreshState, renewing
-from fencepost.cache.protocol.lookup import Lookup, Result
+from fencepost.cache.protocol.lookup import Lookups, Result
 from fencepost.cache.protocol.publish import Candidate, load_without_lease
 from fencepost.cache.protocol.view_check import OLD_SNAPSHOT, Arrival, ViewCheck
 from fencepost.cache.scripts import SCRIPTS, Scripts, Value, Wait, Won
@@ -158,7 +158,7 @@ async def is_outdated(
 async def load_outdated(
     io: Port,
     ctx: CacheContext,
-    pending: Mapping[str, Lookup],
+    pending: Lookups,
     load: Loader,
     read: ReadOptions,
     state: RefreshState,
