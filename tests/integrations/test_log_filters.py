@@ -9,7 +9,7 @@ from sqlalchemy import orm
 
 from fencepost import AsyncClient, Unavailable
 from fencepost._core.load_warnings import LoadWarnings, warn_after_load
-from fencepost.cache.engine import reads
+from fencepost.cache.protocol import refresh
 from support.until import until_sync
 
 
@@ -105,7 +105,7 @@ def test_warning_of_a_failed_refresh(client, log_filter, expected, caplog):
 
 def test_warning_of_a_failed_server(client, log_filter, expected, caplog, monkeypatch):
     cache = client.cache("bypassed", ttl=3600, on_down="load")
-    monkeypatch.setattr(reads, "refresh_keys", mock.Mock(side_effect=Unavailable("down")))
+    monkeypatch.setattr(refresh, "refresh_keys", mock.Mock(side_effect=Unavailable("down")))
     seen = log_filter(lambda: cache.get("user", lambda: 1), cache)
     cache.get("user", lambda: 1)
     assert seen == expected

@@ -177,7 +177,7 @@ def test_marked_row_is_not_shared_during_an_outage(engine, client, monkeypatch):
     async def unreachable(*args):
         raise Unavailable("down")
 
-    monkeypatch.setattr("fencepost.cache.engine.reads.refresh_keys", unreachable)
+    monkeypatch.setattr("fencepost.cache.protocol.refresh.refresh_keys", unreachable)
     with Session(engine) as session:
         own = EARLIER["attribute"](session)
 

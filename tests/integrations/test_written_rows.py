@@ -27,7 +27,6 @@ from sqlmodel import Field, SQLModel
 from fencepost import AsyncClient
 from fencepost._serialization.rows import partial_rows
 from fencepost.cache import Codec, Loaded
-from fencepost.cache.protocol import write
 
 pytestmark = pytest.mark.anyio
 
@@ -98,7 +97,7 @@ async def test_row_with_an_expired_column_is_not_cached(cache, session, returns_
 
 
 async def test_control_cached_row_raises_for_its_expired_column(cache, session, monkeypatch):
-    monkeypatch.setattr(write, "missing_columns", lambda _: set())
+    monkeypatch.setattr(partial_rows, "missing_columns", lambda _: set())
     article = await session.get(Article, 1)
     article.title = "new"
     await cache.write_through(1, article, lambda _: session.commit())

@@ -25,11 +25,7 @@ from typing import Any, Final, Protocol
 
 from fencepost._core import forks
 from fencepost._core.runners import loading
-from fencepost._libraries.django.late_connections import (
-    closing_after_request,
-    outlived_request,
-    watch_request,
-)
+from fencepost._libraries.django import late_connections
 from fencepost.errors import Refused
 from fencepost.local.entry import Entry
 from fencepost.observe import log
@@ -166,12 +162,12 @@ class Flights:
                 return found.value
             flight, is_new = found
             if flight.task is None:
-                watch_request()  # It can end before the loader begins.
+                late_connections.watch_request()  # It can end before the loader begins.
                 # Bypass the task factory. An eager task would start before this assignment.
                 flight.task = asyncio.Task(self._arun(flight, loader, lifetime), loop=loop)
             _reject_recursion(flight)
             await self._wait(flight, flight.task, is_new)
-            if not is_new and outlived_request(flight.error):
+            if not is_new and late_connections.outlived_request(flight.error):
                 continue
             flight.raise_error()
             if is_new:
@@ -225,7 +221,7 @@ class Flights:
         self, flight: Flight, loader: Callable[[], Any], lifetime: float | None
     ) -> None:
         try:
-            with closing_after_request():
+            with late_connections.closing_after_request():
                 result = await _call(loader)
             self._succeed(flight, result, lifetime)
         except Exception as error:

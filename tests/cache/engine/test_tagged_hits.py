@@ -4,7 +4,6 @@ import pytest
 
 from fencepost.cache import Loaded
 from fencepost.cache.engine import bulk as bulk_reads
-from fencepost.cache.engine import reads
 from fencepost.cache.protocol import lookup
 from support.adapters.cache import both_apis, only_async, single_and_bulk
 
@@ -20,7 +19,7 @@ async def read(api, bulk, tags, loaded="new"):
 async def test_tagged_hit_takes_the_fast_path(make, bulk, monkeypatch):
     api = make(beta=0)
     await api.set("k", "old", tags=["a", "b"])
-    for module in (reads, bulk_reads, lookup):
+    for module in (bulk_reads, lookup):
         monkeypatch.delattr(module, "evaluate")
     assert await read(api, bulk, ["a", "b"]) == "old"
     assert await read(api, bulk, ["b", "a"]) == "old"

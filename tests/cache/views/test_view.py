@@ -129,7 +129,7 @@ def break_claims(monkeypatch):
     async def unreachable(*args):
         raise Unavailable("down")
 
-    monkeypatch.setattr("fencepost.cache.engine.reads.refresh_keys", unreachable)
+    monkeypatch.setattr("fencepost.cache.protocol.refresh.refresh_keys", unreachable)
 
 
 @both_apis

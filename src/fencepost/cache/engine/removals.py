@@ -7,16 +7,8 @@ from typing import assert_never
 
 from fencepost._core.outage import IndependentSteps, deferrable
 from fencepost._core.port import Port
-from fencepost.cache.engine.base import (
-    CacheBase,
-    Clear,
-    Tag,
-    Target,
-    Targets,
-    Touch,
-    keys_in,
-    tags_in,
-)
+from fencepost.cache.engine import base
+from fencepost.cache.engine.base import CacheBase, Clear, Tag, Target, Targets, Touch
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.clear import clear
 from fencepost.cache.protocol.context import TAG_EPOCH
@@ -52,12 +44,12 @@ class Removals[T](CacheBase[T]):
     @contextlib.asynccontextmanager
     async def _grouped(self, io: Port, entries: Targets) -> AsyncIterator[None]:
         """Block several entries while they are invalidated. In an outage, the block expires."""
-        keys = keys_in(entries)
+        keys = base.keys_in(entries)
         size = self._per_script
         if len(entries) < 2 or (size > 1 and len(keys) == len(entries)):  # Those block themselves.
             yield
             return
-        tags = tags_in(entries)
+        tags = base.tags_in(entries)
         with IndependentSteps() as steps:
             with steps.step():
                 block = await write.block(io, self._context, keys, tags, size)
@@ -137,13 +129,13 @@ class Removals[T](CacheBase[T]):
 
     def _after_removal(self, entries: Targets) -> None:
         self._drop_entries(entries)
-        self._after_change(keys_in(entries))
+        self._after_change(base.keys_in(entries))
         if any(isinstance(each, Clear) for each in entries):
             requests.note_changes([self._context.tag_meta(TAG_EPOCH)])
 
     def _drop_entries(self, entries: Targets) -> None:
         """Make later reads ignore what this process has read or begun to load for the entries."""
-        keys = keys_in(entries)
+        keys = base.keys_in(entries)
         if len(keys) == len(entries):
             for key in keys:
                 self._drop_local(key)

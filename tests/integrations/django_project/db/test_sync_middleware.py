@@ -9,10 +9,9 @@ from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 
 from fencepost import AsyncClient
 from fencepost._libraries.django import late_connections
-from fencepost.cache.engine import local_state, reads, singleflight
+from fencepost.cache.engine import local_state, reads
 from fencepost.cache.views import view
 from fencepost.local import LocalCache
-from fencepost.local import singleflight as local_singleflight
 from support.until import until
 
 REFUSES = tuple(map(int, asgiref.__version__.split(".")[:2])) >= (3, 9)
@@ -194,8 +193,7 @@ def takeover(request, monkeypatch):
         view, "_providers", []
     )  # With the installed app, any failure is retried once.
     if not request.param:
-        for module in (singleflight, local_singleflight):
-            monkeypatch.setattr(module, "outlived_request", lambda _: False)
+        monkeypatch.setattr(late_connections, "outlived_request", lambda _: False)
     return request.param
 
 
