@@ -98,14 +98,8 @@ class LocalCache[K: Hashable, V]:
         validate.integer("maxsize", maxsize, 1)
         validate.choice("policy", policy, POLICIES)
         self._ttl = _optional_seconds("ttl", ttl)
-        self._store = Store(
-            maxsize,
-            POLICIES[policy](maxsize),
-            weigher,
-            on_evict,
-            timer,
-            _optional_seconds("takeover_after", takeover_after),
-        )
+        takeover = _optional_seconds("takeover_after", takeover_after)
+        self._store = Store(maxsize, POLICIES[policy](maxsize), weigher, on_evict, timer, takeover)
         self._saturation = POLICIES[policy].saturation
         # Direct references save attribute lookups on a hit.
         self._table, self._buffer, self._timer = self._store.table, self._store.buffer, timer

@@ -60,10 +60,11 @@ async def replay(io: Port, shards: Sequence[JournalShard], keys: Sequence[str]) 
 
 async def discard(io: Port, shards: Sequence[JournalShard], keys: Sequence[str]) -> int:
     """Delete the dead letters of these keys, and return their number."""
-    deleted: list[int] = await _run_each(
-        io, shards, keys, lambda shard, key: commands.raw("HDEL", shard.keys.dead_letters, key)
-    )
-    return sum(deleted)
+
+    def call(shard: JournalShard, key: str) -> Any:
+        return commands.raw("HDEL", shard.keys.dead_letters, key)
+
+    return sum(await _run_each(io, shards, keys, call))
 
 
 async def _run_each(

@@ -209,12 +209,10 @@ async def _is_shareable(
 
 def _encode(results: Mapping[str, Result]) -> bytes:
     # The payload holds the value. The field only distinguishes a negative result.
-    return msgpack.encode(
-        {
-            key: replace(result, value=None if result.value is None else True)
-            for key, result in results.items()
-        }
-    )
+    encoded = {}
+    for key, result in results.items():
+        encoded[key] = replace(result, value=None if result.value is None else True)
+    return msgpack.encode(encoded)
 
 
 def _decode(ctx: CacheContext, received: bytes) -> dict[str, Result]:

@@ -108,11 +108,11 @@ class LoadObserver:
         """Return the cause of ``saw_uncommitted()`` and its remedy, for a warning."""
         transaction, session = next(self._uncommitted(), (None, None))
         explanation = explain([transaction] if transaction else [], session)
-        if self._is_declared:
-            return explanation
-        return (
-            f"{explanation}. Also pass a session that the loader shares with its caller as session="
-        )
+        if not self._is_declared:
+            explanation += (
+                ". Also pass a session that the loader shares with its caller as session="
+            )
+        return explanation
 
     def _uncommitted(self) -> Iterator[tuple[OfConnection, Session | None]]:
         for transaction, reference in self._queried.copy().items():
