@@ -54,12 +54,6 @@ def _observer_class() -> Callable[[SourceView | None], Any]:
     return LoadObserver
 
 
-def is_session(value: object) -> bool:
-    """Return whether a value is a session, a connection or a ``SourceView``."""
-    kind: type = type(value)
-    return view_factory(kind) is not None
-
-
 def view_of(session: object) -> SourceView:
     """Return the view of a session.
 
