@@ -10,20 +10,15 @@ from typing import Any, Final
 
 import msgspec
 
+from fencepost._serialization import hints
 from fencepost._serialization.call_keys import function_name
-from fencepost._serialization.hints import (
-    declared_types,
-    field_names,
-    field_types,
-    fields_fingerprint,
-)
 from fencepost._serialization.instances import SCALAR_BASES, is_pydantic_url
 
 Name = tuple[str, str, bytes, bool]
 """A class's qualified name, its dotted name, a hash of its fields, and whether the type declares it."""
 
 _stored: Final[weakref.WeakValueDictionary[tuple[str, bytes], type]] = weakref.WeakValueDictionary()
-_layout: Final = functools.lru_cache(maxsize=1024)(fields_fingerprint)
+_layout: Final = functools.lru_cache(maxsize=1024)(hints.fields_fingerprint)
 
 
 class Classes:
@@ -38,7 +33,7 @@ class Classes:
     """
 
     def __init__(self, annotation: Any) -> None:
-        types = list(declared_types(annotation))
+        types = list(hints.declared_types(annotation))
         self.schema = hashlib.sha256(repr([name for name, _ in types]).encode()).digest()[:8]
         self._declared = {cls for _, cls in types}
         self._by_name: dict[str, Any] = {}
@@ -87,7 +82,7 @@ class Classes:
 
 
 def _is_untyped_tuple(cls: Any) -> bool:
-    return issubclass(cls, tuple) and hasattr(cls, "_fields") and not field_types(cls)
+    return issubclass(cls, tuple) and hasattr(cls, "_fields") and not hints.field_types(cls)
 
 
 def _imported(qualname: str, dotted: str) -> Any:
@@ -112,4 +107,4 @@ def _only_holds_data(cls: Any) -> bool:
     ):
         return False
     is_builtin = issubclass(cls, (enum.Enum, tuple, list, set, dict, *SCALAR_BASES))
-    return is_builtin or is_pydantic_url(cls) or field_names(cls) is not None
+    return is_builtin or is_pydantic_url(cls) or hints.field_names(cls) is not None

@@ -23,7 +23,7 @@ from typing import Any, Final, Literal, NoExtraItems
 import msgspec
 
 from fencepost._core import validate
-from fencepost._serialization import by_column, hints
+from fencepost._serialization import by_column, hints, values
 from fencepost._serialization.classes import Classes
 from fencepost._serialization.columns import Inexact
 from fencepost._serialization.dates import replaced_class
@@ -31,17 +31,6 @@ from fencepost._serialization.exact import ExactFormat
 from fencepost._serialization.instances import SCALAR_BASES
 from fencepost._serialization.rows import orm_rows
 from fencepost._serialization.rows.declared_rows import DeclaredRows, is_database_error
-from fencepost._serialization.values import (
-    PLAIN_TYPES,
-    differences,
-    has_few_parts,
-    may_have_rows,
-    measure,
-    parts_of,
-    plain_size,
-    rows_in,
-    to_standard,
-)
 from fencepost.errors import Refused
 
 Format = Literal["msgpack", "json", "pickle"]
@@ -296,7 +285,7 @@ class Codec[T]:
         """Return whether a written value fits its function's annotation. It is for internal use."""
         if self._is_custom:
             return True
-        kinds = set(map(type, parts_of(value)))
+        kinds = set(map(type, values.parts_of(value)))
         if not all(map(self._written.declares, filter(_has_fields, kinds))):
             return False
         try:
@@ -326,14 +315,14 @@ class Codec[T]:
 
     def _serialize(self, value: T) -> tuple[str, bytes, T]:
         if self._keys:
-            self._check_size(measure(value, keeps_references=True)[0])
+            self._check_size(values.measure(value, keeps_references=True)[0])
             return self._pickle(value)
         if self._type in (Any, object):
-            if (size := plain_size(value)) is not None:
+            if (size := values.plain_size(value)) is not None:
                 self._check_size(size)
                 with contextlib.suppress(*BROKEN):
                     data, result = self._through_plain(value)
-                    if self.plain == "m" or not differences(value, result):
+                    if self.plain == "m" or not values.differences(value, result):
                         return self.plain, data, result
         elif not self._from_annotation:
             return self._as_declared_type(value)
@@ -341,7 +330,7 @@ class Codec[T]:
             value, kinds = self._measured(value)
             with contextlib.suppress(Exception):  # An application's validator may raise anything.
                 data, result = self._through_plain(value)
-                if not differences(value, result, kinds):
+                if not values.differences(value, result, kinds):
                     return self.plain, data, result
             self._expects_columns = self.plain == "m"  # The next result is probably alike.
         return self._exactly(value)
@@ -350,17 +339,17 @@ class Codec[T]:
         """Return whether msgspec's typed decoder may read a function's result faster than columns."""
         has_rows, has_models = self._kinds
         if self._writable is not None:  # Its readers include those that have no type.
-            return plain_size(value) is not None
+            return values.plain_size(value) is not None
         # msgspec would follow the lazy relationships of a dataclass row.
         if has_rows or self._expects_columns:
             return False
-        return not has_models or self.plain == "j" or has_few_parts(value)
+        return not has_models or self.plain == "j" or values.has_few_parts(value)
 
     def _measured(self, value: Any) -> tuple[Any, Set[Any]]:
         """Check a value's size. Return it without undeclared rows, and the classes that it had."""
-        size, kinds = measure(value)
+        size, kinds = values.measure(value)
         self._check_size(size)
-        return self._rows.convert(value) if may_have_rows(kinds) else value, kinds
+        return self._rows.convert(value) if values.may_have_rows(kinds) else value, kinds
 
     def _through_plain(self, value: Any) -> tuple[bytes, Any]:
         data = self._encode(value)
@@ -375,9 +364,9 @@ class Codec[T]:
         value, kinds = self._measured(value)
         result = failure = None
         try:
-            if not self._kinds[0] or not rows_in(value):
+            if not self._kinds[0] or not values.rows_in(value):
                 data, result = self._through_plain(value)
-                changes = differences(value, result, kinds)
+                changes = values.differences(value, result, kinds)
                 if not any(self._is_loss(*pair) for pair in changes):
                     if converted or not changes:
                         return self.plain, data, result
@@ -405,7 +394,9 @@ class Codec[T]:
         kind: Any = type(new)
         if hints.field_names(kind) is not None:
             return False  # Narrowing a subclass to the declared class may hide fields on purpose.
-        return isinstance(old, kind) or (self._classes.is_open and type(old) not in PLAIN_TYPES)
+        return isinstance(old, kind) or (
+            self._classes.is_open and type(old) not in values.PLAIN_TYPES
+        )
 
     def _exactly(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
         def check(cls: type) -> None:
@@ -546,7 +537,7 @@ def _load_pickle(data: bytes, start: int = 0) -> Any:
     if "sqlalchemy.orm" in sys.modules and _ROW_STATE.search(data):
         from fencepost._serialization.rows.detached_rows import RebuiltState
 
-        for state in rows_in(value):
+        for state in values.rows_in(value):
             orm_rows.refuse_dynamic(state.mapper)
             state.__class__, state.fencepost_session = RebuiltState, orm_rows.given_session.get()
     return value
@@ -567,7 +558,7 @@ def of_model(value: Any) -> Any:
             return to_builtin(value)
     if orm_rows.result_row_tag(type(value)) in ("Record", "sqlite3.Row"):
         return dict(value)
-    if (standard := to_standard(value)) is not None:
+    if (standard := values.to_standard(value)) is not None:
         return standard
     raise TypeError(
         hints.pydantic_v1_problem(type(value))

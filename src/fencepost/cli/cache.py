@@ -19,13 +19,8 @@ from fencepost.cli.likes_runner import call, open_app, run_on
 from fencepost.cli.output import echo
 from fencepost.cli.server import ServerGroup, Target, pass_target, server_options
 from fencepost.operations import cache as queries
+from fencepost.operations import journals
 from fencepost.operations.cache import SimilarKeys, find_similar, meant_key, meant_name
-from fencepost.operations.journals import (
-    change_writes,
-    discard_writes,
-    read_write_behind,
-    read_writes,
-)
 from fencepost.operations.text import key_facts, key_summary
 
 _OUTCOMES: Final = {
@@ -162,7 +157,7 @@ def clear(target: Target, name: str, prefix: str | None, yes: bool, remember: fl
 @_on_cache
 def status(target: Target, name: str) -> None:
     """Show the unsaved write-behind values of the cache NAME, and why they wait."""
-    row = run_sync(read_write_behind(target.client, name))
+    row = run_sync(journals.read_write_behind(target.client, name))
     age = f"; the oldest is {row.lag:.1f} s old" if row.pending else ""
     lines = [f"{row.pending} values are pending{age} ({target.describe('cache', name)})"]
     if row.trouble:
@@ -184,7 +179,7 @@ def dead_letters() -> None:
 @_on_cache
 def list_dead_letters(target: Target, name: str, limit: int) -> None:
     """List the rejected keys of the cache NAME, and their errors."""
-    letters = run_sync(read_writes(target.client, name, limit))
+    letters = run_sync(journals.read_writes(target.client, name, limit))
     lines = [f"{letter.key}: {letter.reason}" for letter in letters]
     target.print(letters, lines or [f"no dead letters ({target.describe('cache', name)})"])
 
@@ -203,7 +198,7 @@ def replay(
     The application's flusher then saves them. A replay never overrides a newer write of the key.
     """
     params.require_selection(bool(keys), everything, "KEYS")
-    count = run_sync(change_writes(target.client, name, "replay", keys or None, remember))
+    count = run_sync(journals.change_writes(target.client, name, "replay", keys or None, remember))
     line = f"returned {count} dead letters to the journal ({target.describe('cache', name)})"
     target.print({"replayed": count}, [line])
 
@@ -219,11 +214,11 @@ def discard(target: Target, name: str, keys: tuple[str, ...], everything: bool, 
     params.require_selection(bool(keys), everything, "KEYS")
     where = target.describe("cache", name)
     if everything and not yes:
-        letters = run_sync(read_writes(target.client, name))
+        letters = run_sync(journals.read_writes(target.client, name))
         params.confirm_discard(len(letters), f"of {where}")
-        count = run_sync(discard_writes(target.client, name, letters))
+        count = run_sync(journals.discard_writes(target.client, name, letters))
     else:
-        count = run_sync(change_writes(target.client, name, "discard", keys or None))
+        count = run_sync(journals.change_writes(target.client, name, "discard", keys or None))
     target.print({"discarded": count}, [f"discarded {count} dead letters ({where})"])
 
 

@@ -12,13 +12,7 @@ from fencepost._core.typed import service_url
 from fencepost.cli.campus import installation_options, make_settings
 from fencepost.cli.output import echo, log_to_stderr, printable
 from fencepost.cli.params import URL, data_option, setting
-from fencepost.doctor.schemas import (
-    ALL_SCHEMAS,
-    CAMPUS_SCHEMAS,
-    OPTIONAL_SCHEMAS,
-    installed_schemas,
-    load_schema,
-)
+from fencepost.doctor import schemas
 from fencepost.errors import FencepostError
 from fencepost.server import installation
 from fencepost.server.directory import check_format
@@ -40,7 +34,7 @@ def db() -> None:
 @click.option(
     "--schema",
     "names",
-    type=click.Choice(list(ALL_SCHEMAS)),
+    type=click.Choice(list(schemas.ALL_SCHEMAS)),
     multiple=True,
     help="Upgrade only this group of tables. May be repeated.",
 )
@@ -69,22 +63,22 @@ def _upgrade(engine: Engine, names: tuple[str, ...], campus: bool, sql: bool) ->
     from fencepost.sql.migrations import runner
 
     with engine.connect() as connection:
-        selected = set(names or ALL_SCHEMAS.keys() - CAMPUS_SCHEMAS - OPTIONAL_SCHEMAS.keys())
-        needs_activities = "campus" in names or "details" in names or "ends" in names
-        if needs_activities or campus or (not names and "campus" in installed_schemas(connection)):
-            selected |= CAMPUS_SCHEMAS
-        schemas = [load_schema(name) for name in ALL_SCHEMAS if name in selected]
-        statuses = [schema.status(connection) for schema in schemas]
-        unrequested = () if names else map(load_schema, OPTIONAL_SCHEMAS)
+        selected = set(names or schemas.SCHEMA_MODULES.keys() - schemas.CAMPUS_SCHEMAS)
+        needs_campus = campus or "campus" in names or "details" in names or "ends" in names
+        if needs_campus or (not names and "campus" in schemas.installed_schemas(connection)):
+            selected |= schemas.CAMPUS_SCHEMAS
+        required = [schemas.load_schema(name) for name in schemas.ALL_SCHEMAS if name in selected]
+        statuses = [schema.status(connection) for schema in required]
+        unrequested = () if names else map(schemas.load_schema, schemas.OPTIONAL_SCHEMAS)
         extras = {
             schema: status
             for schema in unrequested
             if (status := runner.status_if_allowed(connection, schema))
         }
     if sql:
-        click.echo(migrations.upgrade_sql(engine, *schemas, *extras) or "-- Nothing to upgrade.")
+        click.echo(migrations.upgrade_sql(engine, *required, *extras) or "-- Nothing to upgrade.")
         return
-    migrations.upgrade(engine, *schemas, strict=True)
+    migrations.upgrade(engine, *required, strict=True)
     for status in statuses:
         _report(status)
     for schema, status in extras.items():

@@ -7,17 +7,10 @@ import click
 from click.core import ParameterSource
 
 from fencepost._core.port import run_sync
+from fencepost.cli import server
 from fencepost.cli.db import database_option, default_database, reported_errors
 from fencepost.cli.output import echo, echo_json, show_progress
 from fencepost.cli.params import DURATION, data_option
-from fencepost.cli.server import (
-    Target,
-    json_option,
-    namespace_option,
-    resolve,
-    server_options,
-    url_option,
-)
 from fencepost.doctor.deployment import accepts_jobs, check_servers, connect, is_reachable
 from fencepost.doctor.eviction import assess, collect
 from fencepost.doctor.findings import (
@@ -37,9 +30,9 @@ _COLOURS = {"danger": "red", "warning": "yellow", "ok": "green", "note": None}
 
 
 @click.group(invoke_without_command=True)
-@url_option
-@namespace_option
-@json_option
+@server.url_option
+@server.namespace_option
+@server.json_option
 @database_option
 @data_option
 @click.option(
@@ -106,7 +99,7 @@ def doctor(
         ):
             raise click.UsageError(f"put the options after `{context.invoked_subcommand}`")
         return
-    _, namespace = resolve(url, data, namespace)
+    _, namespace = server.resolve(url, data, namespace)
     url = None if url == installation.EMBEDDED else url
     with reported_errors(), ExitStack() as stack:
         findings = _check(stack, url, namespace, database, data, tables, max_late)
@@ -169,14 +162,14 @@ def _check(
 
 
 @doctor.command()
-@server_options
+@server.server_options
 @click.option(
     "--sample",
     type=click.IntRange(1, 100_000),
     default=1000,
     help="The number of random keys to inspect.",
 )
-def eviction(target: Target, sample: int) -> None:
+def eviction(target: server.Target, sample: int) -> None:
     """Sample the server's keys and explain which ones its policy would evict.
 
     The exit status is 1 if journals, locks or jobs are in danger.

@@ -19,7 +19,7 @@ _STATE_LABELS: Final = {
 }
 
 
-def format_stats(row: QueueReport) -> str:
+def queue_line(row: QueueReport) -> str:
     line = f"{row.queue}: {row.ready} ready, {row.due} due, {row.running} running"
     if row.dead:
         line += f", {row.dead} dead"
@@ -37,7 +37,7 @@ def format_stats(row: QueueReport) -> str:
     return f"{line}; paused" if row.paused else line
 
 
-def format_runs(schedule: registry.ScheduleReport) -> str:
+def runs_text(schedule: registry.ScheduleReport) -> str:
     text = f"next run at {utc(schedule.next_run)}" if schedule.next_run else "next run unknown"
     if schedule.blocked_by:
         text += f"; {skipped_runs(schedule.blocked_by)}"
@@ -47,13 +47,13 @@ def format_runs(schedule: registry.ScheduleReport) -> str:
     return f"{text}: {last.reason}" if last.reason else text
 
 
-def format_found(job: FoundJob, selection: Selection) -> str:
+def job_line(job: FoundJob, selection: Selection) -> str:
     summary = job.summary
-    details = f"{_STATE_LABELS[summary.state]} {utc(summary.at)}{format_details(summary)}"
+    details = f"{_STATE_LABELS[summary.state]} {utc(summary.at)}{details_text(summary)}"
     return _format_row(summary.id, job.body, details, selection)
 
 
-def format_dead(job: DeadJob, selection: Selection) -> str:
+def dead_line(job: DeadJob, selection: Selection) -> str:
     details = f"dead since {utc(job.at)}, {job.tries} failed, {job.crashes} crashed: {job.reason}"
     return _format_row(job.id, Body(job.task, list(job.args), job.kwargs), details, selection)
 
@@ -65,7 +65,7 @@ def _format_row(id: str, body: Body, details: str, selection: Selection) -> str:
     return f"{quote(id)} {call} {details}" + (f"; matched: {excerpt}" if excerpt else "")
 
 
-def format_details(job: JobSummary | JobStatus) -> str:
+def details_text(job: JobSummary | JobStatus) -> str:
     text = f" on {job.worker}, epoch {job.epoch}" if job.worker else ""
     if job.counts.tries:
         text += f", {job.counts.tries} failed"
@@ -74,7 +74,7 @@ def format_details(job: JobSummary | JobStatus) -> str:
     return f"{text}: {job.counts.reason}" if job.counts.reason else text
 
 
-def format_event(entry: HistoryEntry) -> str:
+def event_text(entry: HistoryEntry) -> str:
     if not entry.began:
         return f"{entry.what}, due {utc(entry.due)}" if entry.due else entry.what
     timing = f"ran for {entry.at - entry.began:.3f} s, started {entry.late:.3f} s late"

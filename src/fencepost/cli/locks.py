@@ -14,18 +14,9 @@ from fencepost.lock import Holder
 from fencepost.lock.options import MAX_FENCE
 from fencepost.lock.protocol import LockTarget
 from fencepost.lock.sweep import sweep_all
+from fencepost.operations import locks as queries
 from fencepost.operations.discovery import discover
-from fencepost.operations.locks import (
-    KINDS,
-    HolderRow,
-    LeaderRow,
-    display_name,
-    holder_row,
-    is_election,
-    read_holders,
-    read_leader,
-    shared_target,
-)
+from fencepost.operations.locks import KINDS, HolderRow, display_name, read_holders, read_leader
 
 
 @click.group(cls=ServerGroup, invoke_without_command=True)
@@ -65,7 +56,7 @@ def release(target: Target, name: str, kind: str, fence: int | None) -> None:
     if kind == "lock" and fence is not None:
         raise click.UsageError("--fence requires --kind semaphore or --kind rwlock")
     removed = _force_release(target.client, kind, name, fence)
-    rows = [holder_row(kind, name, holder, time.time()) for holder in removed]
+    rows = [queries.holder_row(kind, name, holder, time.time()) for holder in removed]
     lines = [f"{name}: removed holder {row.owner} (fence {row.fence})" for row in rows]
     nothing = f"found no matching holder of {name} in namespace {target.namespace!r}"
     value = rows if kind != "lock" else next(iter(rows), None)
@@ -93,7 +84,7 @@ def _force_release(client: Client, kind: str, name: str, fence: int | None) -> t
             if holder := run_sync(LockTarget(name, keys).force_release(client.port)):
                 return (holder,)
         elif removed := run_sync(
-            shared_target(kind, name, keys).remove_holders(client.port, fence)
+            queries.shared_target(kind, name, keys).remove_holders(client.port, fence)
         ):
             return removed
     return ()
@@ -114,7 +105,7 @@ def leaders(target: Target) -> None:
     rows = [
         row
         for stored in run_sync(discover(target.client)).names("lock")
-        if is_election("lock", stored)
+        if queries.is_election("lock", stored)
         for row in read_or_skip(display_name(stored), read_leader(target.client, stored))
         if row is not None
     ]
@@ -122,7 +113,7 @@ def leaders(target: Target) -> None:
     target.print(rows, [*map(_format_leader, rows)] or [nothing])
 
 
-def _format_leader(row: LeaderRow) -> str:
+def _format_leader(row: queries.LeaderRow) -> str:
     since = datetime.fromtimestamp(row.since, UTC).isoformat(sep=" ", timespec="seconds")
     metadata = "".join(f", {name}={value}" for name, value in sorted(row.metadata.items()))
     return (

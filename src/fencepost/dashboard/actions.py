@@ -14,15 +14,9 @@ from fencepost._core.keys import like_shard
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.cache.protocol import dead_letters
-from fencepost.dashboard import reviewed_jobs
+from fencepost.dashboard import pages, reviewed_jobs
 from fencepost.dashboard.monitor import Monitor
-from fencepost.dashboard.pages import (
-    requested_journal,
-    requested_page,
-    requested_queue,
-    requested_view,
-    url,
-)
+from fencepost.dashboard.pages import requested_view, url
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.jobs import CancelResult, QueueOptions, inspect, protocol
 from fencepost.jobs.binding import QueueBinding
@@ -41,7 +35,7 @@ async def perform(request: Request) -> Response:
     if not request.app.state.actions:
         raise HTTPException(403, "This dashboard is read-only. Nothing was changed.")
     monitor, action = request.app.state.monitor, request.path_params["action"]
-    requested_page(request)  # The page of the result must not fail.
+    pages.requested_page(request)  # The page of the result must not fail.
     peer = getattr(request.app.state, "user", request.client.host if request.client else None)
     # An action that fails may still have been applied, so it is logged first.
     log.info("%s %r requested by %r", printable(action), dict(request.query_params), peer)
@@ -67,7 +61,9 @@ async def perform(request: Request) -> Response:
 
 
 async def _open_queue(request: Request, monitor: Monitor) -> QueueBinding:
-    return QueueBinding(monitor.client, (await requested_queue(request)).queue, QueueOptions())
+    return QueueBinding(
+        monitor.client, (await pages.requested_queue(request)).queue, QueueOptions()
+    )
 
 
 async def _change_queue(request: Request, monitor: Monitor, action: str) -> str:
@@ -171,7 +167,7 @@ async def _back_to_list(request: Request, queue: QueueBinding, **result: object)
 
 
 async def _change_dead_letters(request: Request, monitor: Monitor, action: Action) -> str:
-    journal, query = await requested_journal(request), request.query_params
+    journal, query = await pages.requested_journal(request), request.query_params
     # The form names the versions that the page has listed, so later dead letters stay.
     listed = frozenset((await reviewed_jobs.form_field(request, "letters")).split())
     if not listed:

@@ -16,16 +16,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost._core import validate
-from fencepost.dashboard import reviewed_jobs
+from fencepost.dashboard import pages, reviewed_jobs
 from fencepost.dashboard.monitor import Monitor
-from fencepost.dashboard.pages import (
-    PAGE_SIZE,
-    count_pages,
-    render,
-    requested_page,
-    requested_queue,
-    requested_view,
-)
+from fencepost.dashboard.pages import PAGE_SIZE, count_pages, render, requested_queue
 from fencepost.errors import Refused
 from fencepost.jobs import history, inspect
 from fencepost.jobs.inspect import FoundJob, HistoryEntry
@@ -77,7 +70,7 @@ async def queue(request: Request) -> Response:
     """Show one queue, and a page of the selected jobs in one tab."""
     monitor: Monitor = request.app.state.monitor
     report = await requested_queue(request)
-    page = requested_page(request)
+    page = pages.requested_page(request)
     filters = requested_filters(request)
     tab = request.query_params.get("state", "unfinished" if filters else _first_tab(report))
     validate.choice("state", tab, [*_TABS, "finished"])
@@ -114,7 +107,7 @@ async def queue(request: Request) -> Response:
         selection=search.selection,
         listing=listing,
         bulk_actions=_bulk_actions(listing, report, search),
-        view=requested_view(request) | filters | {"state": tab, "page": listing.page},
+        view=pages.requested_view(request) | filters | {"state": tab, "page": listing.page},
         continued=search.after is not None,
         bulk_notice=reviewed_jobs.notice(request),
     )
@@ -130,16 +123,16 @@ def _first_tab(report: QueueReport) -> str:
 
 async def _list_state(search: Search, total: int, page: int) -> Listing:
     [state] = search.states
-    pages = count_pages(total)
-    page = min(page, pages)
+    page_count = count_pages(total)
+    page = min(page, page_count)
     offset = (page - 1) * PAGE_SIZE
     found = await inspect.list_with_bodies(search.io, search.queue, state, PAGE_SIZE, offset)
     return Listing(
         found,
         page=page,
-        pages=pages,
-        next={"page": page + 1} if page < pages else {},
-        tasks=Counter(own_call(job.body).task for job in found) if pages == 1 else None,
+        pages=page_count,
+        next={"page": page + 1} if page < page_count else {},
+        tasks=Counter(own_call(job.body).task for job in found) if page_count == 1 else None,
     )
 
 

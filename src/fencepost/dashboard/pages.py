@@ -19,15 +19,9 @@ from fencepost.dashboard.monitor import Monitor
 from fencepost.errors import Refused
 from fencepost.jobs.selection import PAGE_WIDTH, format_call
 from fencepost.likes.protocol.marks import Mark
-from fencepost.operations import text
+from fencepost.operations import journals, text
 from fencepost.operations.cache import explain, find_similar, meant_key, meant_name
-from fencepost.operations.journals import (
-    JournalRow,
-    RejectedWrite,
-    describe_change,
-    read_likes,
-    read_writes,
-)
+from fencepost.operations.journals import JournalRow, RejectedWrite, read_writes
 from fencepost.operations.queues import QueueReport, read_queue
 
 PAGE_SIZE: Final = 20
@@ -94,7 +88,7 @@ _templates: Final = Environment(
 )
 _templates.filters.update(
     counted=text.counted,
-    describe_change=describe_change,
+    describe_change=journals.describe_change,
     duration=text.duration,
     form_value=_form_value,
     skipped_runs=text.skipped_runs,
@@ -132,7 +126,7 @@ async def journal(request: Request) -> Response:
     named = reviewed_jobs.MAX_JOBS if request.app.state.actions else 0
     letters: list[Mark] | list[RejectedWrite]
     if row.kind == "likes":
-        letters = await monitor.run(read_likes, monitor.client, row.name, row.shards)
+        letters = await monitor.run(journals.read_likes, monitor.client, row.name, row.shards)
     else:
         limit = max(page * PAGE_SIZE, named + 1)
         letters = await monitor.run(read_writes, monitor.client, row.name, limit)

@@ -5,7 +5,6 @@ therefore return symptoms, which only the operator's ``--max-late`` turns into w
 """
 
 import re
-import shlex
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -20,18 +19,11 @@ from fencepost.errors import FencepostError, ServerError
 from fencepost.jobs.protocol import server_time_ms
 from fencepost.journal.advice import like_command
 from fencepost.journal.stalls import LOCKED
-from fencepost.operations import locks
+from fencepost.operations import locks, queues
 from fencepost.operations.discovery import Discovery
 from fencepost.operations.jobs import Cause, read_causes
 from fencepost.operations.journals import JournalRow, journal_shards, read_journal
-from fencepost.operations.queues import (
-    QueueReport,
-    RunningJobs,
-    polling_namespaces,
-    read_queue,
-    read_running,
-    sample_ready,
-)
+from fencepost.operations.queues import QueueReport, RunningJobs
 from fencepost.operations.text import NO_FLUSHER, counted, duration, skipped_runs, some
 
 _MAX_READ: Final = 1_000  # Queues, and locks of each kind.
@@ -49,7 +41,7 @@ async def check_work(client: ClientContext, discovery: Discovery) -> list[Findin
     """Return the symptoms of the discovered queues and locks. Whatever cannot be read is one note."""
     findings: list[Finding] = []
     errors = [] if discovery.complete else ["the keys could not all be listed"]
-    queues = []
+    reports = []
     try:
         for kind in ("jobs", *locks.KINDS):
             names = [*dict.fromkeys([*discovery.contended(kind), *discovery.names(kind)])]
@@ -58,16 +50,16 @@ async def check_work(client: ClientContext, discovery: Discovery) -> list[Findin
             for stored in names[:_MAX_READ]:
                 try:
                     if kind == "jobs":
-                        row = await read_queue(client, unescape(stored))
-                        running = await read_running(client, row)
-                        queues.append((row, running))
+                        row = await queues.read_queue(client, unescape(stored))
+                        running = await queues.read_running(client, row)
+                        reports.append((row, running))
                         findings += _failures(row, await read_causes(client, row))
                         findings += await _late_but_moving(client, row, running)
                     elif not locks.is_election(kind, stored):
                         findings += _holders(await locks.read_holders(client, kind, stored))
                 except (ServerError, ValueError) as error:  # One bad key must not hide the others.
                     errors.append(f"{stored!r}: {error}")
-        findings += await _check_queues(client, queues)
+        findings += await _check_queues(client, reports)
     except FencepostError as error:
         errors.append(str(error))
     if errors:
@@ -78,21 +70,21 @@ async def check_work(client: ClientContext, discovery: Discovery) -> list[Findin
 
 
 async def _check_queues(
-    client: ClientContext, queues: list[tuple[QueueReport, RunningJobs | None]]
+    client: ClientContext, reports: list[tuple[QueueReport, RunningJobs | None]]
 ) -> list[Symptom]:
-    now = await server_time_ms(client.port) / 1000 if queues else 0
-    polled = [row.queue for row, _ in queues if row.active_workers]
+    now = await server_time_ms(client.port) / 1000 if reports else 0
+    polled = [row.queue for row, _ in reports if row.active_workers]
     unserved = [
         row.queue
-        for row, _ in queues
+        for row, _ in reports
         if not (row.active_workers or row.paused)
         and max([row.late, *_late_schedules(row, now).values()]) > MIN_AGE
     ]
     elsewhere: dict[str, list[str]] = {}
     with suppress(FencepostError):  # An ACL may hide the other namespaces.
-        elsewhere = await polling_namespaces(client, unserved)
+        elsewhere = await queues.polling_namespaces(client, unserved)
     symptoms: list[Symptom] = []
-    for row, running in queues:
+    for row, running in reports:
         hint = f" Workers poll only {some(polled)}." if polled else ""
         if namespaces := elsewhere.get(row.queue):
             hint += f" A worker polls this queue in the namespace {some(namespaces)}."
@@ -148,7 +140,7 @@ async def _late_but_moving(
     """A planned import looks like a flood, so this stays a note, even beyond ``--max-late``."""
     if row.stuck or row.late <= MIN_AGE or not running or running.shortest > MIN_AGE:
         return []
-    sample = await sample_ready(client, row)
+    sample = await queues.sample_ready(client, row)
     # The lateness of a queue includes the jobs that wait for a limit, as they are meant to.
     late = max((wait for _, wait in sample), default=0) if row.limited else row.late
     if not sample or late <= MIN_AGE:
@@ -294,5 +286,5 @@ def _problem(row: JournalRow) -> tuple[str, str] | None:
 
 def _command(row: JournalRow, action: str) -> str:
     if row.kind == "cache":
-        return f"`fencepost cache {action} {shlex.quote(row.name)}`"
+        return f"`fencepost cache {action} {quote(row.name)}`"
     return like_command(action, row.name)

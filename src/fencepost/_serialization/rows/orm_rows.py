@@ -17,12 +17,7 @@ from typing import Any, Final
 from fencepost._libraries import drivers
 from fencepost._libraries.sqlalchemy import undocumented
 from fencepost._serialization.columns import Inexact
-from fencepost._serialization.rows.partial_rows import (
-    default_columns,
-    omitted_by_copy,
-    to_load,
-    warn_of_missing_columns,
-)
+from fencepost._serialization.rows import partial_rows
 
 STATE: Final = "_sa_instance_state"
 RESULT_ROWS: Final = {
@@ -152,7 +147,7 @@ def is_pristine(state: Any) -> bool:
 
     SQLAlchemy cannot tell whether a list or dict in a column was changed in place.
     """
-    columns, expressions = default_columns(state.mapper)
+    columns, expressions = partial_rows.default_columns(state.mapper)
     for name, value in state.dict.items():
         if name in columns:
             if isinstance(value, dict | list | set):
@@ -174,14 +169,14 @@ def split(row: Any, fields: Collection[str]) -> dict[str, Any]:
 
     state = getattr(row, STATE)
     links = state.mapper.relationships
-    if (unloaded := to_load(state, fields)) and state.async_session is None:
-        omitted = omitted_by_copy(state, fields)
+    if (unloaded := partial_rows.to_load(state, fields)) and state.async_session is None:
+        omitted = partial_rows.omitted_by_copy(state, fields)
         for name in unloaded:
             if name not in omitted:
                 with contextlib.suppress(InvalidRequestError):
                     getattr(row, name, None)
     # An unset column must not become None, because merge() would write that over a later value.
-    warn_of_missing_columns(state)
+    partial_rows.warn_of_missing_columns(state)
     attributes: dict[str, Any] = {}
     for name, value in vars(row).items():
         if name in links and links[name].uselist:
@@ -206,7 +201,7 @@ def split_all(rows: list[Any], fields: Collection[str]) -> tuple[list[bool], lis
     """Apply ``split`` to rows of one class. Rows that hold exactly their columns are just copied."""
     mapper = mapper_of(type(rows[0]))
     refuse_dynamic(mapper)
-    columns = default_columns(mapper)[0]
+    columns = partial_rows.default_columns(mapper)[0]
     attributes: list[Any] = [row.__dict__.copy() for row in rows]
     states: list[Any] = [*map(dict.pop, attributes, repeat(STATE), repeat(None))]
     if None in states:
