@@ -104,8 +104,6 @@ def _database_errors() -> tuple[type[Exception], ...]:
 
 def like_types() -> tuple[type, ...]:
     """Return the classes of like caches and reaction caches, which are slow to import."""
-    from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
-
     return AsyncLikes, Likes, AsyncReactions, Reactions
 
 

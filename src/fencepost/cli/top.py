@@ -13,8 +13,7 @@ from fencepost._core.port import run_sync
 from fencepost.cli.output import printable
 from fencepost.cli.params import Duration
 from fencepost.cli.server import Target, server_options
-from fencepost.hotkeys.protocol import tracker_context
-lazy from fencepost.hotkeys.protocol import HotKey, Merged
+from fencepost.hotkeys.protocol import HotKey, Merged, tracker_context
 lazy from fencepost.hotkeys.server import ServerKey
 
 
@@ -96,7 +95,6 @@ def _live(read: Callable[[], Merged], every: float, namespace: str) -> None:
 
 def table(merged: Merged, namespace: str) -> Table:
     """Build the table of the live view. ``Text`` keeps names from being parsed as markup."""
-    from rich.table import Table
     from rich.text import Text
 
     result = Table("key", title=Text(_summary(merged, namespace)), expand=True)

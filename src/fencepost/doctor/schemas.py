@@ -3,7 +3,7 @@
 import importlib
 from typing import Final
 
-lazy from sqlalchemy import Connection
+lazy from sqlalchemy import Connection, inspect
 
 lazy from fencepost.sql import gate  # noqa: F401 - PyInstaller finds no other import of it.
 lazy from fencepost.sql.migrations import Schema
@@ -33,8 +33,6 @@ def load_schema(name: str) -> Schema:
 
 def installed_schemas(connection: Connection) -> list[str]:
     """Return the names of the schemas that have a table or a version table in the database."""
-    from sqlalchemy import inspect
-
     existing = set(inspect(connection).get_table_names())
     installed = []
     for name in ALL_SCHEMAS:
