@@ -15,7 +15,7 @@ lazy from rich.console import Console
 from fencepost.cli.output import echo, echo_json, printable
 from fencepost.cli.params import LocalPath
 from fencepost.errors import FencepostError
-lazy from fencepost.testing import Progress, Report, Scenario, ScratchServer
+lazy from fencepost import testing
 lazy from fencepost.testing.explorer.explore import ScenarioFactory
 
 _PASSED, _FAILED, _INCOMPLETE = "[bold green]✓[/]", "[bold red]✗[/]", "[bold yellow]~[/]"
@@ -76,30 +76,31 @@ def explore(
         raise click.UsageError(
             f"--replay needs a single scenario; choose with --only {', --only '.join(chosen)}"
         )
-    from rich.console import Console
-
-    from fencepost.testing import PlayError, ScratchServer, UndeclaredKey
-
     console = Console(highlight=False, soft_wrap=True)
-    found = 0
+    has_failed = False
     try:
-        with ScratchServer() as server:
+        with testing.ScratchServer() as server:
             for name, make in chosen.items():
+                scenario = make()
                 if schedule is not None:
-                    live = search != "graph"
-                    found += _replay(console, name, make(), schedule, server, as_json, live)
-                else:
-                    run, scenario = _search_function(search, bounds), make()
-                    if preemptions is not None:
-                        scenario.preemptions = preemptions
-                    found += _explore(console, file, name, scenario, run, server, as_json)
+                    done = testing.replay(scenario, schedule, server=server, live=search != "graph")
+                    _print_replay(console, name, done, as_json)
+                    has_failed |= bool(done.violation)
+                    continue
+                run = _search_function(search, bounds)
+                if preemptions is not None:
+                    scenario.preemptions = preemptions
+                with _progress(printable(name), quiet=as_json) as display:
+                    report = run(scenario, server=server, progress=display)
+                _print_report(console, file, name, report, as_json)
+                has_failed |= report.finding is not None
     except NotImplementedError as error:  # The scenario needs re-execution.
         raise click.ClickException(f"{name}: {error}: --search re-execution") from error
-    except UndeclaredKey as error:
+    except testing.UndeclaredKey as error:
         raise click.ClickException(printable(f"{name}: {error}")) from error
-    except (FencepostError, PlayError) as error:
+    except (FencepostError, testing.PlayError) as error:
         raise click.ClickException(str(error)) from error
-    if found:
+    if has_failed:
         raise SystemExit(1)
 
 
@@ -117,33 +118,20 @@ def _choose(file: Path, names: tuple[str, ...]) -> dict[str, ScenarioFactory]:
     return {name: available[name] for name in names or available}
 
 
-def _search_function(search: str, bounds: dict[str, Any]) -> Callable[..., Report]:
-    from fencepost.testing import explore as graph
-    from fencepost.testing import reexecute
-
+def _search_function(search: str, bounds: dict[str, Any]) -> Callable[..., testing.Report]:
     if search == "graph":
-        return partial(graph, **bounds)
-    return partial(reexecute, limit=bounds["limit"], reduce=search == "re-execution")
+        return partial(testing.explore, **bounds)
+    return partial(testing.reexecute, limit=bounds["limit"], reduce=search == "re-execution")
 
 
-def _explore(
-    console: Console,
-    file: Path,
-    name: str,
-    scenario: Scenario,
-    run: Callable[..., Report],
-    server: ScratchServer,
-    as_json: bool,
-) -> bool:
-    with _progress(printable(name), quiet=as_json) as display:
-        report = run(scenario, server=server, progress=display)
+def _print_report(
+    console: Console, file: Path, name: str, report: testing.Report, as_json: bool
+) -> None:
     if as_json:
         click.echo(json.dumps({"scenario": name, **_as_dict(report)}))
-        return report.finding is not None
+        return
     sign = _PASSED if report.complete else _INCOMPLETE
-    console.print(
-        f"{_FAILED if report.finding else sign} [bold]{escape(printable(name))}[/]  {report}"
-    )
+    console.print(f"{_FAILED if report.finding else sign} {_bold(name)}  {report}")
     if report.finding is not None:
         for line in f"  {report.finding}".split("\n"):
             echo(line)
@@ -151,18 +139,19 @@ def _explore(
         command = ["fencepost", "explore", str(file), "--only", name, *search]
         again = shlex.join([*command, "--replay", report.finding.schedule])
         echo(f"  replay: {again}")
-    return report.finding is not None
+
+
+def _bold(name: str) -> str:
+    return f"[bold]{escape(printable(name))}[/]"
 
 
 @contextlib.contextmanager
-def _progress(name: str, *, quiet: bool) -> Iterator[Callable[[Progress], None]]:
+def _progress(name: str, *, quiet: bool) -> Iterator[Callable[[testing.Progress], None]]:
     """Show progress on stderr, in place on a terminal and as periodic lines elsewhere."""
-    from rich.console import Console
-
     console = Console(stderr=True, highlight=False, soft_wrap=True, quiet=quiet)
     next_line = _LOG_INTERVAL
 
-    def update(progress: Progress) -> None:
+    def update(progress: testing.Progress) -> None:
         nonlocal next_line
         line = f"{name}: {progress.search}, {progress}"
         if console.is_terminal:
@@ -175,18 +164,7 @@ def _progress(name: str, *, quiet: bool) -> Iterator[Callable[[Progress], None]]
         yield update
 
 
-def _replay(
-    console: Console,
-    name: str,
-    scenario: Scenario,
-    schedule: str,
-    server: ScratchServer,
-    as_json: bool,
-    live: bool,
-) -> bool:
-    from fencepost.testing import replay
-
-    done = replay(scenario, schedule, server=server, live=live)
+def _print_replay(console: Console, name: str, done: testing.Replayed, as_json: bool) -> None:
     results = {actor: repr(result) for actor, result in done.view.results.items()}
     keys = {key: repr(stored.value) for key, stored in done.view.keys.items()}
     if as_json:
@@ -201,18 +179,15 @@ def _replay(
             "key_values": {key: stored.value for key, stored in done.view.keys.items()},
         }
         echo_json(document)
-        return bool(done.violation)
-    console.print(
-        f"{_FAILED if done.violation else _PASSED} [bold]{escape(printable(name))}[/]", end="  "
-    )
+        return
+    console.print(f"{_FAILED if done.violation else _PASSED} {_bold(name)}", end="  ")
     echo(done.violation or "no violation")
     for title, section in (("steps", {"": done.schedule}), ("results", results), ("server", keys)):
         for key, text in section.items():
             echo(f"  {title:8}{key and key + ' '}{text}")
-    return bool(done.violation)
 
 
-def _as_dict(report: Report) -> dict[str, Any]:
+def _as_dict(report: testing.Report) -> dict[str, Any]:
     finding = report.finding
     return {
         "search": report.search,
