@@ -6,11 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from fencepost import Client
 from fencepost.cli.output import echo, log_to_stderr, printable, reported
-from fencepost.cli.params import data_option, setting
+from fencepost.cli.params import data_option, is_typed, setting
 from fencepost.cli.server import namespace_option, resolve, server_of, url_option
 from fencepost.operations.root_path import parse_root_path, set_root_path
 from fencepost.server import installation
@@ -62,8 +61,7 @@ def dashboard(
             "--allow-host, --root-path and a public --host let other machines see job arguments; "
             "set FENCEPOST_DASHBOARD_TOKEN to a random password of at least 16 characters"
         )
-    ipv6 = ":" in host
-    url_host = f"[{host}]" if ipv6 else host
+    url_host = f"[{host}]" if ":" in host else host
     with reported():
         root = parse_root_path(root_path)
         with Client(_server(url, data), namespace=namespace) as client:
@@ -84,7 +82,7 @@ def dashboard(
             config = uvicorn.Config(
                 mounted, ws="none", log_config=None, timeout_graceful_shutdown=5
             )
-            with _listen(host, port, ipv6) as listener, contextlib.suppress(KeyboardInterrupt):
+            with _listen(host, port) as listener, contextlib.suppress(KeyboardInterrupt):
                 log_to_stderr()
                 echo(
                     f"the dashboard is on http://{url_host}:{listener.getsockname()[1]}{root} "
@@ -95,8 +93,7 @@ def dashboard(
 
 def _server(url: str | None, data: Path) -> str | Path:
     """Return the server to watch. An embedded server in ``--data`` takes precedence over a URL."""
-    named = click.get_current_context().get_parameter_source("data") is ParameterSource.COMMANDLINE
-    if named and data.is_dir() and not installation.read(data).url:
+    if is_typed("data") and data.is_dir() and not installation.read(data).url:
         if folder := server_folder(data.absolute()):
             return folder
         if installation.namespace_of(data) is None:  # The application may start later.
@@ -104,11 +101,10 @@ def _server(url: str | None, data: Path) -> str | Path:
     return url or server_of(data)
 
 
-def _listen(host: str, port: int, ipv6: bool) -> socket.socket:
+def _listen(host: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server(
-            (host, port), family=socket.AF_INET6 if ipv6 else socket.AF_INET
-        )
+        return socket.create_server((host, port), family=family)
     except OSError as error:
         message = f"cannot listen: {error.strerror}; pass another --host or --port"
         raise click.ClickException(printable(message)) from error

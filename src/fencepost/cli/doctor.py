@@ -4,13 +4,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import click
-from click.core import ParameterSource
 
 from fencepost._core.port import run_sync
 from fencepost.cli import server
 from fencepost.cli.db import database_option, default_database, reported_errors
 from fencepost.cli.output import echo, echo_json, show_progress
-from fencepost.cli.params import DURATION, data_option
+from fencepost.cli.params import DURATION, data_option, is_typed
 from fencepost.doctor.deployment import accepts_jobs, check_servers, connect, is_reachable
 from fencepost.doctor.eviction import assess, collect
 from fencepost.doctor.findings import (
@@ -93,10 +92,7 @@ def doctor(
     The exit status is 1 if any finding is a danger, 2 for a usage error, and 0 otherwise.
     """
     if context.invoked_subcommand is not None:
-        if any(
-            context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-            for name in context.params
-        ):
+        if any(map(is_typed, context.params)):
             raise click.UsageError(f"put the options after `{context.invoked_subcommand}`")
         return
     _, namespace = server.resolve(url, data, namespace)
@@ -116,7 +112,7 @@ def _server_options(context: click.Context) -> list[str]:
     """Return the options that chose the server. A URL can hold a password, so it is a placeholder."""
     options = []
     for name in ("url", "data", "namespace"):
-        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+        if is_typed(name):
             options += [f"--{name}", "URL" if name == "url" else str(context.params[name])]
     return options
 
@@ -139,9 +135,8 @@ def _check(
             url = stack.enter_context(start(folder)).url
             findings += check_servers(url, namespace, embedded=True)
     except FencepostError as error:
-        findings.append(
-            Finding("danger", "data folder", str(error), "Resolve this error, or check --data.")
-        )
+        fix = "Resolve this error, or check --data."
+        findings.append(Finding("danger", "data folder", str(error), fix))
     if not findings:
         if not database:
             raise click.UsageError(

@@ -13,7 +13,7 @@ from click.core import ParameterSource
 from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.cli.output import echo, reported, show
-from fencepost.cli.params import URL, data_option, is_default, setting
+from fencepost.cli.params import URL, data_option, is_default, is_typed, setting
 from fencepost.errors import FencepostError, ServerError
 from fencepost.server import installation
 from fencepost.server.directory import server_folder
@@ -80,12 +80,8 @@ def resolve(url: str | None, data: Path, namespace: str) -> tuple[str | None, st
     source = click.get_current_context().get_parameter_source
     with reported(OSError):
         # The command line overrides the environment, except where that supplies a password.
-        if (
-            source("data") is ParameterSource.COMMANDLINE
-            and source("url") is ParameterSource.ENVIRONMENT
-            and server_folder(data)
-            and not installation.read(data).url
-        ):
+        overrides_url = is_typed("data") and source("url") is ParameterSource.ENVIRONMENT
+        if overrides_url and server_folder(data) and not installation.read(data).url:
             url = None
         if is_default("namespace"):
             namespace = installation.namespace_of(data) or namespace
