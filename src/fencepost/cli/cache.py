@@ -107,10 +107,8 @@ def invalidate(
         raise click.UsageError("--soft applies only to keys, not to --tag")
     client, valid_tags, where = target.client, tag_names(tags), target.describe("cache", name)
     meant = {key: run_sync(meant_key(client, name, key)) for key in keys}
-    invalidation = queries.invalidate(
-        client, name, [*meant.values()], hard=not soft, remember=remember
-    )
-    results = run_sync(invalidation)
+    names = [*meant.values()]
+    results = run_sync(queries.invalidate(client, name, names, hard=not soft, remember=remember))
     outcomes = {key: results[meant[key]] for key in keys}
     if valid_tags:
         context = run_sync(queries.cache_context(client, name, remember))

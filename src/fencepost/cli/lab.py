@@ -55,13 +55,8 @@ def lab(
         click.echo(json.dumps(as_data(results, stories), ensure_ascii=False, indent=2))
     elif page is None:
         _print(stories, results, library)
-    checked = [
-        result
-        for columns in results.values()
-        for result in columns
-        if library or result.column.kind == "ours"
-    ]
-    if not all(result.verdict.holds for result in checked):
+    performed = [result for columns in results.values() for result in columns]
+    if any(not each.verdict.holds for each in performed if library or each.column.kind == "ours"):
         raise SystemExit(1)
 
 
@@ -121,7 +116,6 @@ def _print(
             terminal.show(console, stories[name], columns)
         else:
             terminal.show_summary(console, stories[name], columns)
-    selected = [result for columns in results.values() for result in columns]
-    failed = sum(not result.verdict.holds for result in selected)
     if library is not None:
-        console.print(f"{len(selected) - failed} of {len(selected)} designs on {library} passed")
+        passed = [bool(each.verdict.holds) for columns in results.values() for each in columns]
+        console.print(f"{sum(passed)} of {len(passed)} designs on {library} passed")

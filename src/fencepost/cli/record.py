@@ -50,10 +50,8 @@ def record(out: Path, rate: float, limit: int, match: str, program: tuple[str, .
     """
     from fencepost.wire.recording import recording
 
-    arguments = list(program)
-    module = arguments[0] == "-m"
-    if module:
-        arguments = arguments[1:]
+    module = program[0] == "-m"
+    arguments = list(program[1:] if module else program)
     if not arguments:
         raise click.UsageError("-m needs the name of a module")
     if not module and not Path(arguments[0]).is_file():
