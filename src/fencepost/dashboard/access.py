@@ -60,9 +60,8 @@ class AccessPolicy:
         self._authorize = authorize
         self._local_only = local_only
         self._hosts = {"localhost"}
-        for host in host_names(
-            [allowed_hosts] if isinstance(allowed_hosts, str) else allowed_hosts
-        ):
+        listed = [allowed_hosts] if isinstance(allowed_hosts, str) else allowed_hosts
+        for host in host_names(listed):
             if not (name := _host_name(host)):
                 raise Refused(f"an allowed host must be a name like ops.example.com, got {host!r}")
             self._hosts.add(name)

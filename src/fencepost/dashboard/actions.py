@@ -11,7 +11,6 @@ from starlette.responses import RedirectResponse, Response
 
 from fencepost._context import ClientContext
 from fencepost._core.keys import like_shard
-from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.cache.protocol import dead_letters
 from fencepost.dashboard import pages, reviewed_jobs
@@ -61,9 +60,8 @@ async def perform(request: Request) -> Response:
 
 
 async def _open_queue(request: Request, monitor: Monitor) -> QueueBinding:
-    return QueueBinding(
-        monitor.client, (await pages.requested_queue(request)).queue, QueueOptions()
-    )
+    report = await pages.requested_queue(request)
+    return QueueBinding(monitor.client, report.queue, QueueOptions())
 
 
 async def _change_queue(request: Request, monitor: Monitor, action: str) -> str:
@@ -87,7 +85,7 @@ async def _change_dead_job(request: Request, monitor: Monitor, action: str) -> s
     if not re.fullmatch("[0-9]{1,15}", died):
         raise Refused("died must come from the dashboard; reload the job's page")
     bulk_action = "replay-jobs" if action == "retry" else "discard-jobs"
-    counts = await monitor.run(_apply_to_reviewed_jobs, io, queue, bulk_action, {id: died})
+    counts = await monitor.run(_apply_to_reviewed_jobs, queue, bulk_action, {id: died})
     if counts.get("replayed") or counts.get("discarded"):
         return await _back_to_list(request, queue, done=action)
     status = await monitor.run(protocol.status, io, queue.context, stored_id(id))
@@ -101,18 +99,17 @@ async def _change_reviewed_jobs(request: Request, monitor: Monitor, action: str)
     queue = await _open_queue(request, monitor)
     versions = await reviewed_jobs.read(request, dead=action in ("replay-jobs", "discard-jobs"))
     log.info("%s applies to %d jobs of queue %r", action, len(versions), queue.name)
-    counts = await monitor.run(
-        _apply_to_reviewed_jobs, monitor.client.port, queue, action, versions
-    )
+    counts = await monitor.run(_apply_to_reviewed_jobs, queue, action, versions)
     counts["skipped"] = len(versions) - sum(counts.values())
     nonzero = {name: count for name, count in counts.items() if count}
     return await _back_to_list(request, queue, **nonzero)
 
 
 async def _apply_to_reviewed_jobs(
-    io: Port, queue: QueueBinding, action: str, versions: dict[str, str]
+    queue: QueueBinding, action: str, versions: dict[str, str]
 ) -> dict[str, int]:
     """Change the jobs that still have their versions, and return the number with each result."""
+    io = queue.client.port
     stored = {stored_id(id): version for id, version in versions.items()}
     if action == "run-jobs":
         return {"ready": await protocol.run_listed(io, queue.context, stored)}
@@ -178,14 +175,8 @@ async def _change_dead_letters(request: Request, monitor: Monitor, action: Actio
     else:
         done = await monitor.run(_change_writes, monitor.client, journal.name, action, listed)
     await monitor.expire()
-    return url(
-        request,
-        "/journal",
-        kind=journal.kind,
-        name=journal.name,
-        **requested_view(request),
-        done=done,
-    )
+    view = requested_view(request)
+    return url(request, "/journal", kind=journal.kind, name=journal.name, **view, done=done)
 
 
 async def _change_writes(

@@ -4,11 +4,10 @@ A plain visit reads one page of jobs. Searches and counts run only on request, a
 because a hosted server can bill each command.
 """
 
-import dataclasses
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from starlette.exceptions import HTTPException
@@ -84,18 +83,15 @@ async def queue(request: Request) -> Response:
         else:
             listing = await monitor.run(_list_state, search, getattr(report, tab), page)
         if counting and listing.tasks is None:
-            listing.tasks, progress = await monitor.run(
-                dataclasses.replace(search, after=None).count
-            )
+            listing.tasks, progress = await monitor.run(replace(search, after=None).count)
             listing.count_stopped_at = progress.examined if progress.cursor else 0
     if "task" in filters and not (listing.jobs or listing.attempts or listing.stopped_at):
         listing.other_tasks = await monitor.run(
             closest_tasks, search.io, search.queue, filters["task"], MAX_EXAMINED
         )
-    causes = await monitor.run(read_causes, monitor.client, report) if report.retrying else []
-    error = (
-        await monitor.run(read_current_error, monitor.client, report) if report.retrying else None
-    )
+    client = monitor.client
+    causes = await monitor.run(read_causes, client, report) if report.retrying else []
+    error = await monitor.run(read_current_error, client, report) if report.retrying else None
     return render(
         request,
         "queue.html",
@@ -198,16 +194,15 @@ async def review(request: Request) -> Response:
     monitor: Monitor = request.app.state.monitor
     if not request.app.state.actions:
         raise HTTPException(403, "This dashboard is read-only.")
-    action = validate.choice(
-        "action", request.query_params.get("action", ""), [*reviewed_jobs.ACTIONS]
-    )
+    action = request.query_params.get("action", "")
+    validate.choice("action", action, [*reviewed_jobs.ACTIONS])
     if not (filters := requested_filters(request)):
         raise Refused("pass task or match to select the jobs")
     report = await requested_queue(request)
     states = reviewed_jobs.ACTIONS[action]
     dead = "dead" in states
     search = _requested_search(request, report, states, failed_only=not dead)
-    search = dataclasses.replace(search, to_cancel=action == "cancel")
+    search = replace(search, to_cancel=action == "cancel")
     found, progress = await monitor.run(search.find, reviewed_jobs.MAX_JOBS)
     # Thousands of rows would block the event loop of an application that mounts the dashboard.
     return await monitor.block(

@@ -23,8 +23,6 @@ from fencepost.operations.journals import JournalRow, journal_shards, read_journ
 from fencepost.operations.queues import QueueReport, read_queue
 
 SNAPSHOT_TTL: Final = 1.5
-
-
 WINDOW: Final = 300.0
 _MAX_GAP: Final = 60.0
 MAX_ROWS: Final = 100

@@ -27,16 +27,10 @@ from fencepost.operations.queues import QueueReport, read_queue
 PAGE_SIZE: Final = 20
 _VIEW: Final = ("state", "task", "match", "page", "after")
 _HOT_KEY: Final = re.compile(r"(cache|likes):([^:]+):.")
-_NO_CACHE_KEYS: Final = (
-    (
-        r"^\s*likes:[^:]+:.",
-        "If you copied this from “Hot keys”, it is an item of a like cache, which this page cannot explain.",
-    ),
-    (
-        r"~[0-9a-f]{16}\s*$",
-        "If you copied this from “Hot keys”, its end is a hash. Enter the whole key instead.",
-    ),
-)
+_NO_CACHE_KEYS: Final = {
+    r"^\s*likes:[^:]+:.": "it is an item of a like cache, which this page cannot explain.",
+    r"~[0-9a-f]{16}\s*$": "its end is a hash. Enter the whole key instead.",
+}
 # A redirect carries only the code of its notice, so a link cannot supply a message of its own.
 _NOTICES: Final = {
     "pause": "The queue was paused. Running jobs continue.",
@@ -170,7 +164,8 @@ async def cache(request: Request) -> Response:
                 name, key, report = owner, own_key, found
     missing = [key] if report and report.is_missing else []
     similar = await monitor.run(find_similar, monitor.client, name, missing)
-    remark = next((text for form, text in _NO_CACHE_KEYS if missing and re.search(form, key)), "")
+    reasons = [why for form, why in _NO_CACHE_KEYS.items() if missing and re.search(form, key)]
+    remark = f"If you copied this from “Hot keys”, {reasons[0]}" if reasons else ""
     return render(
         request, "cache.html", name=name, key=key, report=report, similar=similar, remark=remark
     )
