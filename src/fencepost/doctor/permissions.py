@@ -66,7 +66,8 @@ async def check_permissions(io: Port, namespace: str) -> list[Finding]:
         f"~{prefix}:* ~{prefix}}}:* resetchannels &{prefix}:* +@all -@dangerous +info to a user that "
         "only fencepost uses, because these rules remove its other channels and its dangerous commands."
     )
-    if reply := await _why_no_scripts(io, f"{prefix}:cache:doctor}}"):
+    replies = [await _rejection(io, probe, f"{prefix}:cache:doctor}}") for probe in _RUNNERS]
+    if reply := next(filter(_is_absent, replies), None):
         text = f"The server does not run Lua scripts, which every feature needs: {reply}"
         fix = "Enable EVAL and EVALSHA on the server, or use a server or plan with Lua scripting."
         return [Finding("danger", "permissions", text, fix)]
@@ -112,11 +113,6 @@ async def _denied_commands(io: Port, names: list[str], key: str) -> list[str]:
         for name, error in zip(names, errors, strict=True)
         if _REJECTED.search(error) or (error and name == "TIME")
     ]
-
-
-async def _why_no_scripts(io: Port, key: str) -> str | None:
-    replies = [await _rejection(io, probe, key) for probe in _RUNNERS]
-    return next(filter(_is_absent, replies), None)
 
 
 def _is_absent(reply: str) -> bool:

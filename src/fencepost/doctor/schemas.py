@@ -31,19 +31,19 @@ def load_schema(name: str) -> Schema:
     return schema
 
 
+def table_names(name: str) -> list[str]:
+    """Return the names of a schema's tables, without its version table."""
+    return [table.name for table in load_schema(name).tables]
+
+
 def installed_schemas(connection: Connection) -> list[str]:
     """Return the names of the schemas that have a table or a version table in the database."""
     existing = set(inspect(connection).get_table_names())
     installed = []
     for name in ALL_SCHEMAS:
         # An application may have its own `activities` table, so that one does not identify campus.
-        tables = (
-            ["campus_once"]
-            if name == "campus"
-            else [table.name for table in load_schema(name).tables]
-        )
-        if existing & {f"fencepost_version_{name}", *tables} or (
-            name in CAMPUS_SCHEMAS and "campus" in installed
-        ):
+        tables = ["campus_once"] if name == "campus" else table_names(name)
+        comes_with_campus = name in CAMPUS_SCHEMAS and "campus" in installed
+        if comes_with_campus or existing & {f"fencepost_version_{name}", *tables}:
             installed.append(name)
     return installed

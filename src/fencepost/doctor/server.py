@@ -10,7 +10,7 @@ from fencepost._core import commands
 from fencepost._core.commands import parse_time_ms
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost.doctor.findings import STATEFUL, Finding
+from fencepost.doctor.findings import STATEFUL, Finding, Level
 from fencepost.errors import Denied, ServerError
 from fencepost.wire.eviction import risks
 
@@ -31,9 +31,7 @@ _MAX_REPLICA_LAG: Final = 10  # seconds
 _MAX_CLOCK_OFFSET: Final = 1.0  # seconds
 
 
-async def check_server(
-    node: Node, *, embedded: bool = False, other_keys: str = ""
-) -> list[Finding]:
+async def check_server(node: Node, *, embedded: bool, other_keys: str) -> list[Finding]:
     """Run every check on one server.
 
     Args:
@@ -44,16 +42,12 @@ async def check_server(
     info = await node.info()
     findings = [await _check_clock(node)]
     if not info:
-        return [
-            *findings,
-            Finding(
-                "warning",
-                "permissions",
-                "INFO is unavailable, so version, eviction, persistence and replication were not "
-                "checked. A failover behind a proxy may also go unnoticed.",
-                "Add +info to the user's ACL. Without it, pass memory= to each like cache.",
-            ),
-        ]
+        text = (
+            "INFO is unavailable, so version, eviction, persistence and replication were not "
+            "checked. A failover behind a proxy may also go unnoticed."
+        )
+        fix = "Add +info to the user's ACL. Without it, pass memory= to each like cache."
+        return [*findings, Finding("warning", "permissions", text, fix)]
     config = await node.config("appendfsync", "save", "maxmemory-policy")
     findings += check_version(info)
     findings += check_eviction(info.get("maxmemory_policy") or config.get("maxmemory-policy", ""))
@@ -93,20 +87,12 @@ def check_eviction(policy: str) -> Iterator[Finding]:
     elif policy == "noeviction":
         yield Finding("ok", "eviction", "maxmemory-policy is noeviction.")
     else:
-        yield Finding(
-            "note",
-            "eviction",
-            f"{policy} evicts cache entries, which are loaded again.",
-            features=("cache",),
-        )
+        text = f"{policy} evicts cache entries, which are loaded again."
+        yield Finding("note", "eviction", text, features=("cache",))
+        level: Level = "warning" if policy.startswith("volatile") else "danger"
         for feature, risk in risks(policy).items():
-            yield Finding(
-                "warning" if policy.startswith("volatile") else "danger",
-                "eviction",
-                f"Under {policy}, {risk}.",
-                EVICTION_FIX,
-                _SHARED_RISKS.get(feature, (feature,)),
-            )
+            features = _SHARED_RISKS.get(feature, (feature,))
+            yield Finding(level, "eviction", f"Under {policy}, {risk}.", EVICTION_FIX, features)
 
 
 def check_evicted(info: Fields) -> Iterator[Finding]:
@@ -193,9 +179,8 @@ def check_replication(info: Fields) -> Iterator[Finding]:
         yield Finding("danger", "replication", text, fix)
     elif lagging:
         text = f"A failover would lose writes, because these replicas are behind: {', '.join(lagging)}."
-        yield Finding(
-            "warning", "replication", text, "Check their load and network link.", STATEFUL
-        )
+        fix = "Check their load and network link."
+        yield Finding("warning", "replication", text, fix, STATEFUL)
     elif count := int(info.get("connected_slaves", len(replicas))):
         yield Finding("ok", "replication", f"Connected replicas: {count}.", features=STATEFUL)
     else:

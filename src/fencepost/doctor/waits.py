@@ -104,9 +104,7 @@ class Waits:
                 done.set_exception(error)
 
         context = contextvars.copy_context()
-        threading.Thread(
-            target=context.run, args=(run,), name="fencepost-doctor", daemon=True
-        ).start()
+        threading.Thread(target=run, name="fencepost-doctor", daemon=True, context=context).start()
         while not futures.wait([done], _PAUSE).done:
             if self.elapsed > self.seconds + max(_SILENCE, connect_timeout):
                 return False
