@@ -152,10 +152,8 @@ def encode(
         try:
             encoder = _Encoder(classes, limit, check, _SCALARS)
             data = msgspec.msgpack.encode((classes.schema, node := encoder.node([value])))
-        except (
-            OverflowError,
-            UnicodeEncodeError,
-        ):  # An integer is huge, or a string has a surrogate.
+        except OverflowError, UnicodeEncodeError:
+            # An integer is huge, or a string has a surrogate.
             encoder = _Encoder(classes, limit, check, _SCALARS - {int, str})
             data = msgspec.msgpack.encode((classes.schema, node := encoder.node([value])))
     except _TooManyParts:
@@ -331,14 +329,13 @@ class _Encoder:
             return "result", tag, places, labels, self.node(cells)
         if _is_record(cls):
             return self._records_of(cls, values)
-        if get := _FOREIGN.get((cls.__module__, cls.__name__)):
+        path = cls.__module__, cls.__name__
+        if get := _FOREIGN.get(path):
             return "foreign", cls.__module__, cls.__name__, self.node([*map(get, values)])
         if issubclass(cls, enum.Enum):
             places, members = _distinct(values)
             return "enum", self._name(cls), places, self.node([m.value for m in members])
-        if base := orm_rows.tracked_base(cls) or _REST_FRAMEWORK.get(
-            (cls.__module__, cls.__name__)
-        ):
+        if base := orm_rows.tracked_base(cls) or _REST_FRAMEWORK.get(path):
             return "copy", self.node([*map(base, values)])
         if replaced_class(cls):
             return "copy", self.node([*map(to_standard, values)])
@@ -349,11 +346,8 @@ class _Encoder:
             self._check(cls)
             return "tzinfo", self.node([*map(by_name.describe_zone, values)])
         is_container = instances.container_base(values[0]) is not None
-        if (
-            instances.has_hidden_state(values[0])
-            if is_container
-            else _resembles_a_builtin(values[0])
-        ):
+        loses_state = instances.has_hidden_state if is_container else _resembles_a_builtin
+        if loses_state(values[0]):
             raise Inexact(f"a {cls.__name__} cannot be rebuilt; convert it to a standard type")
         contents, attributes = map(list, instances.split(cls, values))
         name = self._name(cls)
@@ -537,12 +531,11 @@ class _Decoder:
     ) -> Column:
         kind = Standard.datetime
         naive = self.column(walls)
-        values = [
-            *map(kind.combine, naive, map(kind.time, naive), _pick(self.column(zones), places))
-        ]
-        return (
-            [at.replace(fold=n) for at, n in zip(values, folds, strict=True)] if folds else values
-        )
+        tzinfos = _pick(self.column(zones), places)
+        values = [*map(kind.combine, naive, map(kind.time, naive), tzinfos)]
+        if folds:
+            return [at.replace(fold=n) for at, n in zip(values, folds, strict=True)]
+        return values
 
     def _read_foreign(self, _: str, module: str, name: str, node: Node) -> Column:
         if (module, name) not in _FOREIGN:
@@ -564,9 +557,8 @@ class _Decoder:
         rows = self.column(cells)
         if [*map(len, rows)] != [*_pick([*map(len, names)], places)]:
             raise ValueError("a row needs one name per value")
-        return [
-            build(tuple(row)) for build, row in zip(_pick(factories, places), rows, strict=True)
-        ]
+        builders = _pick(factories, places)
+        return [build(tuple(row)) for build, row in zip(builders, rows, strict=True)]
 
     def _read_instance(self, _: str, name: Any, contents: Node, attributes: Node) -> Column:
         if _is_record(cls := self._classes.find(name)) or issubclass(cls, enum.Enum):

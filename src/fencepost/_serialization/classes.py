@@ -91,20 +91,16 @@ def _imported(qualname: str, dotted: str) -> Any:
         found: Any = sys.modules.get(module)
         for part in qualname.split("."):
             found = inspect.getattr_static(found, part, None)  # A module or a proxy may be lazy.
-        if (
-            issubclass(type(found), type)
-            and _only_holds_data(found)
-            and function_name(found) == dotted
-        ):
+        is_class = issubclass(type(found), type)
+        if is_class and _only_holds_data(found) and function_name(found) == dotted:
             return found
     return None
 
 
 def _only_holds_data(cls: Any) -> bool:
     """Return whether a class holds only data, and runs no code when it is built or freed."""
-    if hasattr(cls, "__del__") or (
-        issubclass(cls, msgspec.Struct) and hasattr(cls, "__post_init__")
-    ):
+    has_post_init = issubclass(cls, msgspec.Struct) and hasattr(cls, "__post_init__")
+    if has_post_init or hasattr(cls, "__del__"):
         return False
     is_builtin = issubclass(cls, (enum.Enum, tuple, list, set, dict, *SCALAR_BASES))
     return is_builtin or is_pydantic_url(cls) or hints.field_names(cls) is not None

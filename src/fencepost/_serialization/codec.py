@@ -158,9 +158,8 @@ class Codec[T]:
     def _kinds(self) -> tuple[bool, bool]:
         """Whether the type has a mapped class, and whether it has a pydantic model."""
         classes = [cls for _, cls in hints.declared_types(self._type)]
-        return any(map(orm_rows.mapper_of, classes)), any(
-            hasattr(cls, "model_validate") for cls in classes
-        )
+        has_rows = any(map(orm_rows.mapper_of, classes))
+        return has_rows, any(hasattr(cls, "model_validate") for cls in classes)
 
     @functools.cached_property
     def _open_dict(self) -> str | None:
@@ -394,9 +393,8 @@ class Codec[T]:
         kind: Any = type(new)
         if hints.field_names(kind) is not None:
             return False  # Narrowing a subclass to the declared class may hide fields on purpose.
-        return isinstance(old, kind) or (
-            self._classes.is_open and type(old) not in values.PLAIN_TYPES
-        )
+        is_plain = type(old) in values.PLAIN_TYPES
+        return isinstance(old, kind) or (self._classes.is_open and not is_plain)
 
     def _exactly(self, value: T, *, converted: bool = False) -> tuple[str, bytes, T]:
         def check(cls: type) -> None:

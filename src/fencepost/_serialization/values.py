@@ -233,7 +233,11 @@ def _may_hide_rows(cls: Any) -> bool:
 
 def rows_in(value: Any) -> list[Any]:
     """Return the state of each ORM row that is part of a value, including related rows."""
-    return states_of(parts_of(value))
+    parts = parts_of(value)
+    mapped = {kind for kind in set(map(type, parts)) if orm_rows.mapper_of(kind)}
+    rows = [row for row in parts if type(row) in mapped]
+    # SQLModel's model_construct() gives a row no state.
+    return [getattr(row, orm_rows.STATE) for row in rows if orm_rows.STATE in vars(row)]
 
 
 def parts_of(value: Any) -> Collection[Any]:
@@ -248,14 +252,6 @@ def parts_of(value: Any) -> Collection[Any]:
         kinds: Iterable[Any] = map(type, new.values())
         level = [*chain.from_iterable(map(operator.call, map(_parts_getter, kinds), new.values()))]
     return seen.values()
-
-
-def states_of(parts: Collection[Any]) -> list[Any]:
-    """Return the state of each ORM row among some objects."""
-    mapped = {kind for kind in set(map(type, parts)) if orm_rows.mapper_of(kind)}
-    rows = [row for row in parts if type(row) in mapped]
-    # SQLModel's model_construct() gives a row no state.
-    return [getattr(row, orm_rows.STATE) for row in rows if orm_rows.STATE in vars(row)]
 
 
 @functools.lru_cache(maxsize=1024)

@@ -138,9 +138,8 @@ class DeclaredRows:
             if masked := _masked_fields(cls) & {"*", *self._fields}:
                 return f"{cls.__name__} has a serializer that masks {', '.join(sorted(masked))}"
             links = mapper_of(cls).relationships if mapper_of(cls) else ()
-            classes += {link.mapper.class_ for link in links if link.key in self._fields} - {
-                *classes
-            }
+            related = {link.mapper.class_ for link in links if link.key in self._fields}
+            classes += related - {*classes}
         return ""
 
     def _attempts(self) -> list[tuple[Any, bool, bool]]:

@@ -86,7 +86,8 @@ def warn_of_missing_columns(state: Any) -> None:
         return
     mapper = state.mapper
     # Other writes need the earlier columns. A refresh without names would drop lazy relationships.
-    names = sorted(name for name in default_columns(mapper)[0] if _is_reported(state, name))
+    columns = default_columns(mapper)[0]
+    names = sorted(name for name in columns if (state.class_, name) in _reported_missing)
     names += [link.key for link in mapper.relationships if _needs_refresh(state, link)]
     warn_after_load(
         "a %s row for a cache or a job lacks the columns %s, as it can after a flush or a commit. "
@@ -115,10 +116,6 @@ def warn_of_partial_copy(state: Any, omitted: set[str]) -> None:
             state.class_.__name__,
             ", ".join(sorted(omitted)),
         )
-
-
-def _is_reported(state: Any, name: str) -> bool:
-    return (state.class_, name) in _reported_missing
 
 
 def _is_news(state: Any, names: set[str]) -> bool:
