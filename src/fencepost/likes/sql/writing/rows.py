@@ -61,7 +61,7 @@ class RowWriter:
     ) -> None:
         self._tables, self._reads, self._before_delete = tables, reads, before_delete
         self._keys = [column.key for column in tables.written]
-        self._pair = sa.and_(
+        self._same_like = self._pair = sa.and_(
             tables.like_item == sa.bindparam("p_item"), tables.like_user == sa.bindparam("p_user")
         )
         ids = {tables.like_item, tables.like_user, *tables.likes.primary_key}
@@ -132,26 +132,17 @@ class RowWriter:
         return rows
 
     def _remove(self, connection: sa.Connection, likes: list[Any], arrays: RowArrays | None) -> int:
-        if self._before_delete is not None and not self._tables.on_unlike:
+        marks = self._tables.on_unlike
+        if self._before_delete is not None and not marks:
             with conflicts.raising(connection):
                 self._before_delete(connection, likes)
         if arrays is not None:
             return arrays.remove(connection, likes)
-        return self._remove_rows(connection, likes)
-
-    def _remove_rows(self, connection: sa.Connection, likes: list[Any]) -> int:
-        marks = self._tables.on_unlike
-        if self._reads.sqlite is not None and not marks:
+        if self._reads.sqlite is not None and not marks and self._tables.kinds is None:
             with contextlib.suppress(NotEncodable):
                 return self._reads.sqlite.delete(connection, likes)
-        return self._remove_each(connection, likes, self._pair)
-
-    def _remove_each(
-        self, connection: sa.Connection, likes: list[Any], match: sa.ColumnElement[bool]
-    ) -> int:
-        marks = self._tables.on_unlike
         rows = [_parameters(like) | _computed(marks) for like in likes]
-        return idle.execute_many(connection, self._removal.where(match), rows)
+        return idle.execute_many(connection, self._removal.where(self._same_like), rows)
 
     def _convert(
         self, connection: sa.Connection, new: list[NewLike], arrays: RowArrays | None
@@ -439,6 +430,7 @@ class KindWriter(RowWriter):
         super().__init__(tables, reads, before_delete)
         self._kinds = kinds
         self._given_kind = sa.bindparam("p_kind", type_=kinds.column.type)
+        self._same_like = self._pair & kinds.equals(self._given_kind)
 
     def apply(
         self, connection: sa.Connection, fresh: Changes, times: Times, *, always_arrays: bool
@@ -469,11 +461,6 @@ class KindWriter(RowWriter):
     def _removed_by(self, item: Id, change: Change) -> list[Any]:
         named = [*map(self._kinds.value, pending.steps(change_in(change)))]
         return [(item, change.user, kind) for kind in named or self._kinds.samples()]
-
-    def _remove_rows(self, connection: sa.Connection, likes: list[Any]) -> int:
-        return self._remove_each(
-            connection, likes, self._pair & self._kinds.equals(self._given_kind)
-        )
 
     def _switch(self, connection: sa.Connection, likes: dict[Reaction, NewLike], keys: Keys) -> int:
         # If several of a user's rows can hold a key, only its former kind identifies the right one.
