@@ -79,7 +79,7 @@ def test_repeated_batch_reports_the_dead_letters_of_its_first_commit(store):
     store.commit_many(requests)
     letter = DeadLetter(2, "ann", True, (1, 5), "rejected")
     with store.engine.begin() as connection:
-        dead_letters.record(connection, store, SHARDS[0].scope, [letter])
+        dead_letters.DeadLetterRows(connection, store, SHARDS[0].scope).record([letter])
     results = store.commit_many([*requests, change(3, liked=True, seq=1, fence=1)])
     assert [(done.changed, done.skipped) for done in results] == [(0, 1), (0, 1), (1, 0)]
     assert [[dead.item for dead in done.poison] for done in results] == [[], [2], []]
