@@ -90,28 +90,26 @@ def _page_queries(
 
 
 def first_likers(
-    connection: sa.Connection, tables: LikeTables, lists: Sequence[_FirstPage]
+    connection: sa.Connection, tables: LikeTables, lists: Sequence[_FirstPage], *, has_arrays: bool
 ) -> list[list[Like]]:
     """Return the first ``page`` of each (item, limit, kind), with one statement per 100 lists.
 
     Each list has a subquery with its own LIMIT. A window function would read all likes of an item.
+    With PostgreSQL's arrays, one short statement serves all lists of unique likes.
     """
     unique = tables.keys.read(connection).unique
     pages: list[list[Like]] = []
-    for batch in batches(lists, _LISTS_PER_QUERY):
-        padded = _padded(batch)
-        query = _first_likers_query(tables, len(padded), unique=unique)
-        pages += _pages(connection, tables, query, _parameters(tables, padded), len(batch))
+    if has_arrays and unique and tables.kinds is None:
+        longest = max((limit for _, limit, _ in lists), default=0)
+        items = array_literal([item for item, _, _ in lists])
+        parameters = {"given_id": items, "fencepost_limit": longest}
+        pages += _pages(connection, tables, _lateral_query(tables), parameters, len(lists))
+    else:
+        for batch in batches(lists, _LISTS_PER_QUERY):
+            padded = _padded(batch)
+            query = _first_likers_query(tables, len(padded), unique=unique)
+            pages += _pages(connection, tables, query, _parameters(tables, padded), len(batch))
     return [likes[:limit] for likes, (_, limit, _) in zip(pages, lists, strict=True)]
-
-
-def first_likers_by_array(
-    connection: sa.Connection, tables: LikeTables, items: Sequence[Id], limit: int
-) -> list[list[Like]]:
-    """Do what ``first_likers`` does for unique likes on PostgreSQL, with one short statement."""
-    query = _lateral_query(tables)
-    parameters = {"given_id": array_literal(items), "fencepost_limit": limit}
-    return [likes[:limit] for likes in _pages(connection, tables, query, parameters, len(items))]
 
 
 def _pages(

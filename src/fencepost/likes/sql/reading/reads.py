@@ -15,7 +15,7 @@ from fencepost.likes.sql.batches import postgres
 from fencepost.likes.sql.batches.sqlite import NotEncodable, SqliteBatches, is_supported
 from fencepost.likes.sql.mapping.ids import array_element_type, equals, fits_array, ids_in, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.reading.lists import first_likers, first_likers_by_array, of_kind, page
+from fencepost.likes.sql.reading.lists import first_likers, of_kind, page
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.schema.epochs import scope_of
 from fencepost.likes.store import (
@@ -232,13 +232,7 @@ class Reads:
         self, connection: sa.Connection, requests: Sequence[LikersRequest | ReactorsRequest]
     ) -> list[Listed]:
         lists = [(request[0], request[1], kind_in(request)) for request in requests]
-        tables = self._tables
-        if self.postgres and tables.kinds is None and tables.keys.read(connection).unique:
-            items, limits, _ = zip(*lists, strict=True) if lists else ((), (0,), ())
-            found = first_likers_by_array(connection, tables, items, max(limits))
-            pages = [likes[:limit] for likes, limit in zip(found, limits, strict=False)]
-        else:
-            pages = first_likers(connection, tables, lists)
+        pages = first_likers(connection, self._tables, lists, has_arrays=self.postgres is not None)
         pairs = dict.fromkeys((request[0], user) for request in requests for user in request[2])
         states = self.states(connection, [*pairs])
         return [
