@@ -5,21 +5,20 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-from sqlalchemy import URL, Connection, Text, cast, func, select
+from sqlalchemy import URL, Connection, func, select
 from sqlalchemy.dialects.postgresql import array
 
 from fencepost._core.iterables import grouped
 from fencepost.likes import store
 from fencepost.likes.pending import KindsBy, Tally, by_kind
 from fencepost.likes.records import new_snapshot
-from fencepost.likes.sql.batches.postgres import Precompiled, array_literal, for_pairs, unnested
+from fencepost.likes.sql.batches.postgres import Precompiled, array_literal, for_pairs
 from fencepost.likes.sql.mapping.charsets import SuppressUnstorable
-from fencepost.likes.sql.mapping.ids import array_element_type, equals, rows_in
+from fencepost.likes.sql.mapping.ids import equals, rows_in
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.reading.reads import Reads
+from fencepost.likes.sql.reading.reads import Reads, select_statuses
 from fencepost.likes.sql.schema.epochs import scope_of
-from fencepost.sql.fence import fences
 
 
 class KindReads(Reads):
@@ -199,10 +198,6 @@ def _at_least_columns(tables: LikeTables, rows: Tally, stored: Sequence[Any]) ->
 
 
 def _status_query(tables: LikeTables, kinds: KindColumn) -> Any:
-    """Build the query. It returns JSON text, because drivers differ in how they parse arrays."""
-    shards = unnested("shards", {"scope": Text()}, numbered=True)
-    wanted = unnested("wanted", {"id": array_element_type(tables.item)}, numbered=True)
-    epoch = select(fences.c.epoch).where(fences.c.scope == shards.c.scope)
     numbers = (
         select(func.json_build_array(kinds.column, tables.number_of_likes))
         .where(tables.of_item, tables.is_like)
@@ -212,12 +207,6 @@ def _status_query(tables: LikeTables, kinds: KindColumn) -> Any:
     counts = func.to_json(func.array(numbers.scalar_subquery()))
     if tables.kept_counts:  # A function takes at most 100 arguments, but an array has no limit.
         counts = func.json_build_array(counts, array([*tables.kept_counts.values()]))
-    tally = select(counts).where(tables.item == wanted.c.id).correlate(wanted)
     rows = for_pairs(tables, select(kinds.column).where(tables.is_like))
-    lists = (
-        select(epoch.scalar_subquery()).select_from(shards).order_by(shards.c.n),
-        select(tally.scalar_subquery()).select_from(wanted).order_by(wanted.c.n),
-        rows.with_only_columns(func.json_build_array(*rows.selected_columns)),
-    )
-    arrays = [func.array(values.scalar_subquery()) for values in lists]
-    return select(cast(func.json_build_array(*arrays), Text()))
+    states = rows.with_only_columns(func.json_build_array(*rows.selected_columns))
+    return select_statuses(tables, counts, states)

@@ -434,22 +434,30 @@ def _count(tables: LikeTables, limit: Any) -> Any:
 
 
 def _status_query(tables: LikeTables, *, exact: bool) -> Any:
-    """Build the query. Scalar subqueries make an index lookup per element and cannot become scans."""
-    item_type, user_type = array_element_type(tables.item), array_element_type(tables.like_user)
-    shards = postgres.unnested("shards", {"scope": sa.Text()}, numbered=True)
-    wanted = postgres.unnested("wanted", {"id": item_type}, numbered=True)
-    pairs = postgres.unnested("pairs", {"item": item_type, "member": user_type}, numbered=True)
-    epoch = sa.select(fences.c.epoch).where(fences.c.scope == shards.c.scope)
+    types = {
+        "item": array_element_type(tables.item),
+        "member": array_element_type(tables.like_user),
+    }
+    pairs = postgres.unnested("pairs", types, numbered=True)
     limit = sa.cast(sa.bindparam("exact_up_to", None), sa.BigInteger) if exact else None
-    count = sa.select(_count(tables, limit)).where(tables.item == wanted.c.id).correlate(wanted)
     row: Any = sa.select(sa.literal_column("true")).where(
         tables.like_item == pairs.c.item, tables.like_user == pairs.c.member, tables.is_like
     )
-    lists = (
-        sa.select(epoch.scalar_subquery()).select_from(shards).order_by(shards.c.n),
-        sa.select(count.scalar_subquery()).select_from(wanted).order_by(wanted.c.n),
-        sa.select(pairs.c.n).where(row.limit(sa.literal_column("1")).scalar_subquery()),
-    )
-    # The result is JSON text, because drivers differ in how they parse arrays.
-    arrays = [sa.func.array(values.scalar_subquery()) for values in lists]
+    liked = sa.select(pairs.c.n).where(row.limit(sa.literal_column("1")).scalar_subquery())
+    return select_statuses(tables, _count(tables, limit), liked)
+
+
+def select_statuses(tables: LikeTables, count: Any, rows: Any) -> Any:
+    """Build PostgreSQL's query for each shard's epoch, each item's ``count``, and ``rows``.
+
+    Scalar subqueries make an index lookup per element and cannot become scans. The result is JSON
+    text, because drivers differ in how they parse arrays.
+    """
+    shards = postgres.unnested("shards", {"scope": sa.Text()}, numbered=True)
+    wanted = postgres.unnested("wanted", {"id": array_element_type(tables.item)}, numbered=True)
+    epoch = sa.select(fences.c.epoch).where(fences.c.scope == shards.c.scope)
+    counted = sa.select(count).where(tables.item == wanted.c.id).correlate(wanted)
+    epochs = sa.select(epoch.scalar_subquery()).select_from(shards).order_by(shards.c.n)
+    counts = sa.select(counted.scalar_subquery()).select_from(wanted).order_by(wanted.c.n)
+    arrays = [sa.func.array(values.scalar_subquery()) for values in (epochs, counts, rows)]
     return sa.select(sa.cast(sa.func.json_build_array(*arrays), sa.Text()))
