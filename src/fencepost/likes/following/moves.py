@@ -20,10 +20,11 @@ import sqlalchemy as sa
 
 from fencepost._core.iterables import grouped
 from fencepost._core.surplus import SurplusRule
-from fencepost.likes.sql.checks.audit import as_counts, counts_of_rows, likes_by_kind
+from fencepost.likes.sql.checks.audit import as_counts, counts_of_rows
 from fencepost.likes.sql.mapping.counts import Counts, Numbers
 from fencepost.likes.sql.mapping.ids import longest_list, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
+from fencepost.likes.sql.reading.kinds import likes_by_kind
 from fencepost.likes.store import Id
 from fencepost.sql.dialects import is_mysql
 

@@ -22,9 +22,9 @@ from fencepost.likes.following import followers
 from fencepost.likes.following.followers import Account, Entry, Follower, Like, as_ids, lock_items
 from fencepost.likes.following.moves import differences, read_surplus
 from fencepost.likes.following.statements import UNKNOWN, Write, is_incomplete, writes_in
-from fencepost.likes.sql.checks.audit import likes_by_kind
 from fencepost.likes.sql.mapping.counts import Counts
 from fencepost.likes.sql.mapping.ids import equals, has_value, ids_in, longest_list, rows_in
+from fencepost.likes.sql.reading.kinds import likes_by_kind
 from fencepost.likes.sql.writing.removals import Rows, lock_beside_edits
 from fencepost.likes.sql.writing.rows import call_hook
 from fencepost.likes.store import Id

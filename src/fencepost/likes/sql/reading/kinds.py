@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-from sqlalchemy import URL, Connection, func, select
+from sqlalchemy import URL, Connection, Select, func, select
 from sqlalchemy.dialects.postgresql import array
 
 from fencepost._core.iterables import grouped
@@ -166,16 +166,18 @@ class KindStatusReads:
         )
 
 
+def likes_by_kind(tables: LikeTables) -> Select[Any]:
+    """Return a query for each item, its kinds if the store has any, and their number of likes."""
+    kinds = tables.kinds
+    query = select(tables.like_item, *tables.identity[2:], tables.number_of_likes)
+    return query.where(tables.is_like).group_by(tables.like_item, *(kinds.groups if kinds else ()))
+
+
 def count_kinds(
     connection: Connection, tables: LikeTables, kinds: KindColumn, items: Sequence[store.Id]
 ) -> dict[store.Id, Tally]:
     """Return the number of each item's rows of each kind."""
-    query = (
-        select(tables.like_item, kinds.column, tables.number_of_likes)
-        .where(tables.is_like)
-        .group_by(tables.like_item, *kinds.groups)
-    )
-    rows = rows_in(connection, query, tables.like_item, items)
+    rows = rows_in(connection, likes_by_kind(tables), tables.like_item, items)
     found = grouped((str(item), (kinds.key(kind), number)) for item, kind, number in rows)
     return {item: Tally(dict(found.get(str(item), ()))) for item in items}
 
