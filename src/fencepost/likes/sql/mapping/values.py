@@ -10,6 +10,7 @@ from sqlalchemy.types import NullType, TypeDecorator, TypeEngine
 
 from fencepost._serialization.hints import lazy_signature
 from fencepost.errors import Refused
+from fencepost.likes.sql.mapping.counts import is_python_default
 from fencepost.likes.sql.mapping.ids import rows_in
 
 Pairs: TypeAlias = list[tuple[Any, Any]]
@@ -32,6 +33,12 @@ class NeedsContext(BaseException):
 def python_value(default: Any) -> Any:
     """Return a column default's constant, or else a function that computes it or raises ``NeedsContext``."""
     return (lambda: default.arg(NeedsContext())) if default.is_callable else default.arg
+
+
+def python_defaults(table: sa.Table, kind: str) -> dict[sa.Column[Any], Any]:
+    """Return the ``default`` or ``onupdate`` values that Python computes."""
+    found = {column: getattr(column, kind) for column in table.c}
+    return {c: python_value(default) for c, default in found.items() if is_python_default(default)}
 
 
 def resolve(value: Any, item: sa.Column[Any], like_user: sa.Column[Any]) -> Any:

@@ -23,11 +23,11 @@ from fencepost.likes import pending
 from fencepost.likes.records import change_in
 from fencepost.likes.sql.batches.postgres import array_literal, unnested
 from fencepost.likes.sql.batches.sqlite import NotEncodable
-from fencepost.likes.sql.mapping.counts import Numbers, is_python_default
+from fencepost.likes.sql.mapping.counts import Numbers
 from fencepost.likes.sql.mapping.ids import array_element_type, fits_array
 from fencepost.likes.sql.mapping.kinds import KindColumn
 from fencepost.likes.sql.mapping.tables import Keys, LikeTables
-from fencepost.likes.sql.mapping.values import Pairs, PerLike
+from fencepost.likes.sql.mapping.values import Pairs, PerLike, python_defaults
 from fencepost.likes.sql.reading.reads import Reads
 from fencepost.likes.sql.writing.observers import Observers
 from fencepost.likes.store import Change, Id
@@ -314,7 +314,7 @@ class RowArrays:
             tables.has_python_defaults,
             tables.clock is not None and tables.clock.has_own_type,
             *map(callable, tables.on_unlike.values()),
-            *(is_python_default(column.onupdate) for column in tables.likes.c),
+            python_defaults(tables.likes, "onupdate"),
         ]
         return not any(computed) and all(map(fits_array, tables.identity))
 
