@@ -45,18 +45,13 @@ SCHEMA: Final = Schema("fence", [fences], Path(__file__).parent / "revisions" / 
 journal_schemas: Final = [SCHEMA]
 
 
-def epoch_of(connection: Connection, scope: str) -> int | None:
-    """Return the scope's epoch, or None if the scope has no row."""
-    return connection.execute(select(fences.c.epoch).where(fences.c.scope == scope)).scalar()
-
-
 def shards_of(connection: Connection, scope: str) -> int | None:
     """Return the scope's recorded number of shards, or None if the scope has no row."""
     return connection.execute(select(fences.c.shards).where(fences.c.scope == scope)).scalar()
 
 
-def agree_on_shards(connection: Connection, scope: str, shards: int) -> None:
-    """Record the scope's number of shards on first use, and verify it afterwards.
+def register(connection: Connection, scope: str, shards: int, shard_scope: str) -> int:
+    """Record or verify the scope's number of shards. Return the epoch of one shard, or 0 if it is new.
 
     Raises:
         ConfigMismatch: A different number is recorded.
@@ -71,6 +66,8 @@ def agree_on_shards(connection: Connection, scope: str, shards: int) -> None:
             f"{scope} was set up with {recorded} shards, but this process uses {shards}, which "
             f"would store an item in two shards. Set shards={recorded}"
         )
+    epoch = select(fences.c.epoch).where(fences.c.scope == shard_scope)
+    return connection.execute(epoch).scalar() or 0
 
 
 def raise_epoch(connection: Connection, scope: str, seen: int, epoch: int) -> bool:

@@ -100,8 +100,7 @@ def _scope(shard: ShardId) -> str:
 
 
 def _epoch(shard: ShardId, connection: Connection) -> int:
-    fence.agree_on_shards(connection, shard.scope, shard.shards)
-    return fence.epoch_of(connection, _scope(shard)) or 0
+    return fence.register(connection, shard.scope, shard.shards, _scope(shard))
 
 
 def _raise_epoch(shard: ShardId, seen: int, epoch: int, connection: Connection) -> bool:

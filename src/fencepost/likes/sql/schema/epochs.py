@@ -42,8 +42,7 @@ def read_states(connection: Connection, shards: Sequence[ShardId]) -> list[Shard
 
 def register(connection: Connection, shard: ShardId) -> int:
     """Record or verify the number of shards, and return the shard's epoch or 0."""
-    fence.agree_on_shards(connection, shard.scope, shard.shards)
-    return fence.epoch_of(connection, scope_of(shard)) or 0
+    return fence.register(connection, shard.scope, shard.shards, scope_of(shard))
 
 
 def raise_many(connection: Connection, requests: Sequence[NewEpoch]) -> list[ShardId]:
