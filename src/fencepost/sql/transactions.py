@@ -263,15 +263,18 @@ class _Attempts:
             # Only an error reply from the server proves that nothing was applied.
             self._unknown = self._unknown or not failures.is_not_committed(error)
         self.sent = False
-        try:
-            return _retry_delay(error, self._count)
-        except Unavailable:
-            if self._unknown:
-                cause = getattr(error, "orig", None) or error
-                raise OutcomeUnknown(
-                    f"the reply was lost, so it was applied once or not at all: {cause}"
-                ) from error
-            raise
+        if isinstance(error, DBAPIError):
+            if self._count < _TRIES and failures.is_retryable(error):
+                return _BACKOFF.delay(self._count, jitter())
+            if failures.is_row_error(error):
+                raise error
+            failures.raise_if_table_missing(error)
+        if self._unknown:
+            cause = getattr(error, "orig", None) or error
+            raise OutcomeUnknown(
+                f"the reply was lost, so it was applied once or not at all: {cause}"
+            ) from error
+        raise not_applied(error) from error
 
 
 def _run_transaction[T](connection: Connection, work: Work[T], write: bool) -> T:
@@ -293,17 +296,6 @@ def _run_transaction[T](connection: Connection, work: Work[T], write: bool) -> T
             f"the reply to COMMIT was lost, so it was applied once or not at all: {error.orig}"
         ) from error
     return result
-
-
-def _retry_delay(error: DBAPIError | PoolTimeout, tries: int) -> float:
-    """Return the seconds to wait before retrying, or raise if the error is final."""
-    if isinstance(error, DBAPIError):
-        if tries < _TRIES and failures.is_retryable(error):
-            return _BACKOFF.delay(tries, jitter())
-        if failures.is_row_error(error):
-            raise error
-        failures.raise_if_table_missing(error)
-    raise not_applied(error) from error
 
 
 def not_applied(error: Exception) -> Unavailable:
