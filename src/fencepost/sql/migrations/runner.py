@@ -94,17 +94,22 @@ def upgrade_sql(engine: sa.Engine, *schemas: Schema) -> str:
         for schema, status in _pending(connection, schemas):
             output.write(f"-- Schema: {schema.name}\n")
             _run_revisions(connection, schema, status, output)
-        translation = {None: name} if (name := database_schema(connection)) else None
         for table in _absent(connection, schemas):
-            statement = CreateTable(table).compile(
-                connection, schema_translate_map=translation, render_schema_translate=bool(name)
-            )
-            output.write(f"{str(statement).strip()};\n\n")
+            output.write(f"{_create_sql(connection, CreateTable(table)).strip()};\n\n")
         output.write(_revoke_script(connection))
     sql = output.getvalue()
     if sql and not dialects.is_mysql(engine.dialect):
         return f"BEGIN;\n\n{sql}COMMIT;\n"
     return sql
+
+
+def _create_sql(connection: sa.Connection, statement: CreateTable) -> str:
+    """Render a statement for the SQL schema that the connection selects."""
+    translation = {None: name} if (name := database_schema(connection)) else None
+    compiled = statement.compile(
+        connection, schema_translate_map=translation, render_schema_translate=bool(name)
+    )
+    return str(compiled)
 
 
 def _retry_delays() -> Iterator[float]:
@@ -410,14 +415,9 @@ def _require_mysql_create(connection: sa.Connection, schema: Schema) -> None:
     Even a denied CREATE commits the transaction and destroys its savepoints. PREPARE checks the same
     privilege, and does neither.
     """
-    name = database_schema(connection)
-    create = CreateTable(schema.version_table, if_not_exists=True).compile(
-        connection,
-        schema_translate_map={None: name} if name else None,
-        render_schema_translate=bool(name),
-    )
+    create = _create_sql(connection, CreateTable(schema.version_table, if_not_exists=True))
     try:
-        connection.execute(sa.text("PREPARE fencepost_create FROM :sql"), {"sql": str(create)})
+        connection.execute(sa.text("PREPARE fencepost_create FROM :sql"), {"sql": create})
     except DBAPIError as error:  # A proxy may not support PREPARE.
         if _is_denied(error) or error.connection_invalidated:
             raise
