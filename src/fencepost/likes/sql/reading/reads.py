@@ -31,7 +31,6 @@ from fencepost.likes.store import (
     StatusRequest,
     kind_in,
 )
-from fencepost.sql import fence as fencing
 from fencepost.sql.fence import fences
 
 _FEW_USERS: Final = 20
@@ -59,9 +58,8 @@ class Reads:
         tables = self._tables
         epochs = self.epochs(connection, [request.place for request in requests])
         items = list({request.item for request in requests})
-        counts = dict(
-            rows_in(connection, sa.select(tables.item, tables.count_or_zero), tables.item, items)
-        )
+        query = sa.select(tables.item, tables.count_or_zero)
+        counts = dict(rows_in(connection, query, tables.item, items))
         limits = {
             item: full_max
             for _, item, _, full_max in sorted(requests, key=lambda request: request.full_max)
@@ -74,23 +72,16 @@ class Reads:
         snapshots = []
         for shard, item, user, full_max in requests:
             complete = item in likers and max(counts[item], len(likers[item])) <= full_max
-            snapshots.append(
-                Snapshot(
-                    epochs.get(scope_of(shard), 0),
-                    counts.get(item),
-                    likers[item] if complete else None,
-                    item in counts and (item, user) in liked,
-                )
-            )
+            users = likers[item] if complete else None
+            has_row = item in counts and (item, user) in liked
+            epoch = epochs.get(scope_of(shard), 0)
+            snapshots.append(Snapshot(epoch, counts.get(item), users, has_row))
         return snapshots
 
     def epochs(self, connection: sa.Connection, shards: Iterable[ShardId]) -> dict[str, int]:
         """Return the epoch of each shard that has been opened, by its scope."""
-        fences = fencing.fences.c
-        scopes = [*{*map(scope_of, shards)}]
-        return dict(
-            rows_in(connection, sa.select(fences.scope, fences.epoch), fences.scope, scopes)
-        )
+        query = sa.select(fences.c.scope, fences.c.epoch)
+        return dict(rows_in(connection, query, fences.c.scope, [*{*map(scope_of, shards)}]))
 
     def _all_likers(
         self, connection: sa.Connection, limits: Mapping[Id, int]
@@ -184,12 +175,8 @@ class Reads:
         for item, users in users_of.items():
             # For `(item, user) IN (...)`, SQLite scans the table.
             if connection.dialect.name == "sqlite" or len(users) > _FEW_USERS:
-                rows += rows_in(
-                    connection,
-                    query.where(equals(connection, tables.like_item, item)),
-                    tables.like_user,
-                    users,
-                )
+                of_item = query.where(equals(connection, tables.like_item, item))
+                rows += rows_in(connection, of_item, tables.like_user, users)
             else:
                 scattered += [(item, user) for user in users]
         rows += rows_in(connection, query, sa.tuple_(tables.like_item, tables.like_user), scattered)
@@ -280,12 +267,8 @@ class Reads:
         return connection.scalar(sa.select(sa.func.count()).select_from(first)) or 0
 
     def sample(self, connection: sa.Connection, count: int) -> list[Id]:
-        tables = self._tables
-        return list(
-            connection.execute(
-                sa.select(tables.item).order_by(sa.func.random()).limit(count)
-            ).scalars()
-        )
+        query = sa.select(self._tables.item).order_by(sa.func.random()).limit(count)
+        return list(connection.execute(query).scalars())
 
     def committed_versions(
         self, connection: sa.Connection, scope: str, items: Iterable[Id]
@@ -375,12 +358,9 @@ def _query(tables: LikeTables, *, with_likers: bool) -> Any:
         fences.c.scope == shards.c.scope
     )
     liked = postgres.for_pairs(tables, sa.select().where(tables.is_like))
-    parts = (
-        epochs.scalar_subquery(),
-        items.scalar_subquery(),
-        sa.func.array(liked.scalar_subquery()),
-    )
-    return sa.select(sa.cast(sa.func.json_build_array(*parts), sa.Text()))
+    indexes = sa.func.array(liked.scalar_subquery())
+    document = sa.func.json_build_array(epochs.scalar_subquery(), items.scalar_subquery(), indexes)
+    return sa.select(sa.cast(document, sa.Text()))
 
 
 # -- The counts and single rows that answer cache misses.
