@@ -26,7 +26,6 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from fencepost._core import sql_limits, uwsgi
 from fencepost._libraries.asyncio import new_task
 from fencepost._libraries.sqlalchemy import events
-from fencepost.sql.connections import watchdog
 from fencepost.sql.connections.watchdog import Wait
 from fencepost.sql.types import MYSQL
 
@@ -90,7 +89,7 @@ def connect(
     if not is_limited or _sockets_belong_to_one_thread() or not _start_thread(run):
         return open_connection()
     try:
-        with watchdog.Wait(None) as wait:
+        with Wait(None) as wait:
             for seconds in _polls(wait, address, timeout, error):
                 if concurrent.futures.wait([attempt], seconds).done:
                     break
@@ -109,7 +108,7 @@ async def connect_async(
     """Return SQLAlchemy's adapter for an async driver's connection, with the limits of ``connect``."""
     attempt = new_task(greenlet_spawn(open_connection))
     try:
-        with watchdog.Wait(None, task=asyncio.current_task()) as wait:
+        with Wait(None, task=asyncio.current_task()) as wait:
             for seconds in _polls(wait, address, timeout, error):
                 await asyncio.wait([attempt], timeout=seconds)
                 if attempt.done():
@@ -142,7 +141,7 @@ def _start_thread(run: Callable[[], None]) -> bool:
 
 
 def _polls(
-    wait: watchdog.Wait, address: Address | None, timeout: float, error: type[Exception]
+    wait: Wait, address: Address | None, timeout: float, error: type[Exception]
 ) -> Iterator[float]:
     """Yield times to wait, and then raise. A blocked loop or a frozen process uses up only one."""
     waited = 0.0

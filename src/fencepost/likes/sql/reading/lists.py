@@ -9,13 +9,7 @@ from sqlalchemy.exc import DataError
 
 from fencepost._core.iterables import batches
 from fencepost.likes.sql.batches.postgres import array_literal, unnested
-from fencepost.likes.sql.mapping.clock import (
-    CONVERSION_ERRORS,
-    MICROSECONDS,
-    Clock,
-    microseconds,
-    unreadable,
-)
+from fencepost.likes.sql.mapping import clock
 from fencepost.likes.sql.mapping.ids import array_element_type, equals_parameter
 from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.store import NO_TIME, Cursor, Id, Like
@@ -67,7 +61,7 @@ def page(
         if after is not None:
             timed = timed.where(_after_cursor(tables, id_column, at, after))
         found = _fetch(connection, tables, timed, parameters)
-        rows = [Like(id_, microseconds(time, tables.liked_at, unit)) for id_, time in found]
+        rows = [Like(id_, clock.microseconds(time, tables.liked_at, unit)) for id_, time in found]
         if len(rows) == limit or not nullable:
             return rows
         after = None
@@ -124,7 +118,7 @@ def _pages(
     column, unit = tables.liked_at, tables.liked_at_unit
     for row in _fetch(connection, tables, query, parameters):
         time = None if column is None else row[2]
-        at_us = NO_TIME if time is None else microseconds(time, column, unit)
+        at_us = NO_TIME if time is None else clock.microseconds(time, column, unit)
         found[row[0]].append(Like(row[1], at_us))
     return found
 
@@ -135,12 +129,12 @@ def _fetch(
     """Return the rows of a query whose last column is the time, if the table has one."""
     try:
         return connection.execute(query, parameters).all()
-    except (*CONVERSION_ERRORS, DataError) as error:
+    except (*clock.CONVERSION_ERRORS, DataError) as error:
         if tables.liked_at is None or (isinstance(error, DataError) and failures.sqlstate(error)):
             raise
         # If the time is not the cause, this raises the same error.
         connection.execute(query.with_only_columns(*query.selected_columns[:-1]), parameters).all()
-        raise unreadable(tables.liked_at, getattr(error, "orig", error)) from error
+        raise clock.unreadable(tables.liked_at, getattr(error, "orig", error)) from error
 
 
 def _padded(lists: Sequence[_FirstPage]) -> Sequence[_FirstPage]:
@@ -248,9 +242,9 @@ def _after_cursor(
     """Select the rows after a cursor."""
     lower = id_column < cursor.id
     if (unit := tables.liked_at_unit) is not None:
-        number = sa.literal(cursor.at_us // MICROSECONDS[unit], sa.BigInteger())
+        number = sa.literal(cursor.at_us // clock.MICROSECONDS[unit], sa.BigInteger())
         return sa.and_(at <= number, sa.or_(at < number, lower))
-    moment = cast("Clock", tables.clock).moment(cursor.at_us)
+    moment = cast("clock.Clock", tables.clock).moment(cursor.at_us)
     earlier, same = at < moment, at == moment
     if tables.dialect.name == "sqlite" and not moment.microsecond:
         # CURRENT_TIMESTAMP omits the fraction, so the same instant can be a smaller string.

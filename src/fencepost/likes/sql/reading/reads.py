@@ -10,6 +10,7 @@ import sqlalchemy as sa
 
 from fencepost._core.iterables import grouped
 from fencepost.journal.protocol import ShardId
+from fencepost.likes import store
 from fencepost.likes.pending import State, has, states_of
 from fencepost.likes.sql.batches import postgres
 from fencepost.likes.sql.batches.sqlite import NotEncodable, SqliteBatches, is_supported
@@ -18,19 +19,7 @@ from fencepost.likes.sql.mapping.tables import LikeTables
 from fencepost.likes.sql.reading.lists import first_likers, of_kind, page
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.schema.epochs import scope_of
-from fencepost.likes.store import (
-    Cursor,
-    Id,
-    Ids,
-    LikersRequest,
-    Listed,
-    ReactorsRequest,
-    Snapshot,
-    SnapshotRequest,
-    Statuses,
-    StatusRequest,
-    kind_in,
-)
+from fencepost.likes.store import Id
 from fencepost.sql.fence import fences
 
 _FEW_USERS: Final = 20
@@ -42,7 +31,7 @@ class Reads:
     Most methods implement the ``LikeStore`` method of the same name.
     """
 
-    def __init__(self, tables: LikeTables, ids: Ids, url: sa.URL) -> None:
+    def __init__(self, tables: LikeTables, ids: store.Ids, url: sa.URL) -> None:
         self._ids = ids
         self._tables = tables
         self.sqlite = SqliteBatches(tables) if is_supported(tables.dialect, url) else None
@@ -52,8 +41,8 @@ class Reads:
         self.postgres_snapshots = PostgresSnapshots(tables) if uses_arrays else None
 
     def snapshot_many(
-        self, connection: sa.Connection, requests: Sequence[SnapshotRequest]
-    ) -> list[Snapshot]:
+        self, connection: sa.Connection, requests: Sequence[store.SnapshotRequest]
+    ) -> list[store.Snapshot]:
         """Read epochs, counts, likers and single rows for all requests, one statement for each."""
         tables = self._tables
         epochs = self.epochs(connection, [request.place for request in requests])
@@ -75,7 +64,7 @@ class Reads:
             users = likers[item] if complete else None
             has_row = item in counts and (item, user) in liked
             epoch = epochs.get(scope_of(shard), 0)
-            snapshots.append(Snapshot(epoch, counts.get(item), users, has_row))
+            snapshots.append(store.Snapshot(epoch, counts.get(item), users, has_row))
         return snapshots
 
     def epochs(self, connection: sa.Connection, shards: Iterable[ShardId]) -> dict[str, int]:
@@ -188,42 +177,44 @@ class Reads:
         connection: sa.Connection,
         item: Id,
         limit: int,
-        after: Cursor | None,
+        after: store.Cursor | None,
         among: Sequence[Id],
         kind: str | None = None,
-    ) -> Listed:
+    ) -> store.Listed:
         tables = self._tables
         if after is not None:  # The cursor is caller input, so validate and convert its id.
-            after = Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
+            after = store.Cursor(self._ids.user_id(self._ids.user_key(after.id)), after.at_us)
         rows = page(connection, tables, tables.like_user, item, kind, limit, after)
         states = self.states(connection, [(item, user) for user in among])
-        return Listed(rows, [user for user in among if has(states.get((item, user)), kind)])
+        return store.Listed(rows, [user for user in among if has(states.get((item, user)), kind)])
 
     def liked_by(
         self,
         connection: sa.Connection,
         user: Id,
         limit: int,
-        after: Cursor | None,
+        after: store.Cursor | None,
         among: Sequence[Id],
         kind: str | None = None,
-    ) -> Listed:
+    ) -> store.Listed:
         tables = self._tables
         if after is not None:
-            after = Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
+            after = store.Cursor(self._ids.item_id(self._ids.item_key(after.id)), after.at_us)
         rows = page(connection, tables, tables.like_item, user, kind, limit, after)
         states = self.states(connection, [(item, user) for item in among])
-        return Listed(rows, [item for item in among if has(states.get((item, user)), kind)])
+        return store.Listed(rows, [item for item in among if has(states.get((item, user)), kind)])
 
     def likers_many(
-        self, connection: sa.Connection, requests: Sequence[LikersRequest | ReactorsRequest]
-    ) -> list[Listed]:
-        lists = [(request[0], request[1], kind_in(request)) for request in requests]
+        self,
+        connection: sa.Connection,
+        requests: Sequence[store.LikersRequest | store.ReactorsRequest],
+    ) -> list[store.Listed]:
+        lists = [(request[0], request[1], store.kind_in(request)) for request in requests]
         pages = first_likers(connection, self._tables, lists, has_arrays=self.postgres is not None)
         pairs = dict.fromkeys((request[0], user) for request in requests for user in request[2])
         states = self.states(connection, [*pairs])
         return [
-            Listed(rows, [user for user in request[2] if has(states.get((item, user)), kind)])
+            store.Listed(rows, [user for user in request[2] if has(states.get((item, user)), kind)])
             for rows, request, (item, _, kind) in zip(pages, requests, lists, strict=True)
         ]
 
@@ -297,8 +288,8 @@ class PostgresSnapshots:
         self._uuid_users = tables.user_ids.kind is UUID
 
     def read(
-        self, connection: sa.Connection, requests: Sequence[SnapshotRequest]
-    ) -> list[Snapshot]:
+        self, connection: sa.Connection, requests: Sequence[store.SnapshotRequest]
+    ) -> list[store.Snapshot]:
         """Return a snapshot per request, in order."""
         limits: dict[Id, int] = {}
         for _, item, _, full_max in requests:
@@ -325,7 +316,7 @@ class PostgresSnapshots:
             if likers is not None and max(count or 0, len(likers)) > full_max:
                 likers = None
             has_row = count is not None and (item, user) in liked
-            snapshots.append(Snapshot((epochs or {}).get(scope, 0), count, likers, has_row))
+            snapshots.append(store.Snapshot((epochs or {}).get(scope, 0), count, likers, has_row))
         return snapshots
 
     def _likers(self, values: list[Any] | None) -> tuple[Id, ...] | None:
@@ -376,7 +367,7 @@ class StatusReads:
             exact: postgres.Precompiled(_status_query(tables, exact=exact)) for exact in kinds
         }
 
-    def read(self, connection: sa.Connection, request: StatusRequest) -> Statuses:
+    def read(self, connection: sa.Connection, request: store.StatusRequest) -> store.Statuses:
         """Return the epochs, counts and rows of one snapshot."""
         places, items, pairs, limit = request
         scopes, tables = [*map(scope_of, places)], self._tables
@@ -390,12 +381,14 @@ class StatusReads:
             }
             (document,) = self._statements[limit is not None].one(connection, parameters)
             epochs, counts, positions = msgspec.json.decode(document)
-            return Statuses([epoch or 0 for epoch in epochs], counts, [n - 1 for n in positions])
+            return store.Statuses(
+                [epoch or 0 for epoch in epochs], counts, [n - 1 for n in positions]
+            )
         stored = self._reads.epochs(connection, places)
         query = sa.select(tables.item, _count(tables, limit))
         found = dict(rows_in(connection, query, tables.item, items))
         liked = self._reads.find_likes(connection, pairs)
-        return Statuses(
+        return store.Statuses(
             [stored.get(scope, 0) for scope in scopes],
             [*map(found.get, items)],
             [index for index, pair in enumerate(pairs) if pair in liked],
