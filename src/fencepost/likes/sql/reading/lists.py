@@ -20,15 +20,6 @@ _PADDING: Final = 10
 _FirstPage: TypeAlias = tuple[Id, int, str | None]
 
 
-def of_kind(
-    tables: LikeTables, where: sa.ColumnElement[bool], kind: str | None
-) -> sa.ColumnElement[bool]:
-    """Limit a condition to the rows of the kind with this key. None stands for likes."""
-    if kind is None or (kinds := tables.kinds) is None:
-        return where
-    return sa.and_(where, kinds.listing(sa.literal(kinds.value(kind), kinds.column.type)))
-
-
 def page(
     connection: sa.Connection,
     tables: LikeTables,

@@ -16,7 +16,7 @@ from fencepost.likes.sql.batches import postgres
 from fencepost.likes.sql.batches.sqlite import NotEncodable, SqliteBatches, is_supported
 from fencepost.likes.sql.mapping.ids import array_element_type, equals, fits_array, ids_in, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.reading.lists import first_likers, of_kind, page
+from fencepost.likes.sql.reading.lists import first_likers, page
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.schema.epochs import scope_of
 from fencepost.likes.store import Id
@@ -222,12 +222,13 @@ class Reads:
         self, connection: sa.Connection, user: Id, without: Sequence[Id], kind: str | None = None
     ) -> int:
         tables = self._tables
+        of_user = equals(connection, tables.like_user, user)
+        if kind is not None and (kinds := tables.kinds) is not None:
+            of_user &= kinds.listing(sa.literal(kinds.value(kind), kinds.column.type))
         query = (
             sa.select(sa.func.count(tables.like_item.distinct()))
             .join_from(tables.likes, tables.items, tables.of_item)
-            .where(
-                of_kind(tables, equals(connection, tables.like_user, user), kind), tables.is_like
-            )
+            .where(of_user, tables.is_like)
         )
         if without:
             query = query.where(tables.item.not_in(without))
