@@ -408,11 +408,8 @@ def _count(tables: LikeTables, limit: Any) -> Any:
 
 
 def _status_query(tables: LikeTables, *, exact: bool) -> Any:
-    types = {
-        "item": array_element_type(tables.item),
-        "member": array_element_type(tables.like_user),
-    }
-    pairs = postgres.unnested("pairs", types, numbered=True)
+    item_type, user_type = array_element_type(tables.item), array_element_type(tables.like_user)
+    pairs = postgres.unnested("pairs", {"item": item_type, "member": user_type}, numbered=True)
     limit = sa.cast(sa.bindparam("exact_up_to", None), sa.BigInteger) if exact else None
     row: Any = sa.select(sa.literal_column("true")).where(
         tables.like_item == pairs.c.item, tables.like_user == pairs.c.member, tables.is_like

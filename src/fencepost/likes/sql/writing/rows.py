@@ -61,6 +61,7 @@ class RowWriter:
     ) -> None:
         self._tables, self._reads, self._before_delete = tables, reads, before_delete
         self._keys = [column.key for column in tables.written]
+        # A reaction's row also needs its kind to match, which KindWriter adds.
         self._same_like = self._pair = sa.and_(
             tables.like_item == sa.bindparam("p_item"), tables.like_user == sa.bindparam("p_user")
         )
