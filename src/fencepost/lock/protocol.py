@@ -254,8 +254,7 @@ class Grant(Struct, frozen=True):
     attempt: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Renewal:
+class Renewal(Struct, frozen=True):
     """A request to extend a lease to ``ttl`` seconds from now."""
 
     target: LockTarget
@@ -265,8 +264,7 @@ class Renewal:
     fence: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class AcquireCleanup:
+class AcquireCleanup(Struct, frozen=True):
     """A request to remove the lease or queue entry of an abandoned attempt."""
 
     target: LockTarget

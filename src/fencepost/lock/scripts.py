@@ -14,8 +14,7 @@ class Acquired(Struct, frozen=True):
     fence: int
 
 
-@dataclass(frozen=True, slots=True)
-class Busy:
+class Busy(Struct, frozen=True):
     """The lock is held by another attempt, or is reserved for an earlier waiter.
 
     Args:
@@ -31,32 +30,27 @@ class Busy:
     ahead: int
 
 
-@dataclass(frozen=True, slots=True)
-class Ended:
+class Ended(Struct, frozen=True):
     """The attempt was already abandoned."""
 
 
-@dataclass(frozen=True, slots=True)
-class Renewed:
+class Renewed(Struct, frozen=True):
     """The lease was extended. ``settled`` is false if a request may still be in flight."""
 
     settled: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class Released:
+class Released(Struct, frozen=True):
     """The lease was released."""
 
 
-@dataclass(frozen=True, slots=True)
-class Lost:
+class Lost(Struct, frozen=True):
     """The attempt does not hold the lock."""
 
     reason: str = "it no longer exists on the server"
 
 
-@dataclass(frozen=True, slots=True)
-class Undone:
+class Undone(Struct, frozen=True):
     """The attempt holds nothing and can no longer acquire."""
 
 
@@ -83,15 +77,13 @@ class Holder:
     mode: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Free:
+class Free(Struct, frozen=True):
     """The lock has no holder."""
 
     waiters: int
 
 
-@dataclass(frozen=True, slots=True)
-class Holders:
+class Holders(Struct, frozen=True):
     """The holders of a semaphore or read/write lock, ordered by expiry."""
 
     holders: tuple[Holder, ...]

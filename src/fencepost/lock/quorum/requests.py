@@ -4,6 +4,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
+from msgspec import Struct
+
 from fencepost._core.keys import LockKeys
 from fencepost._core.port import Port
 from fencepost._core.script import SERVER, Call, Script, load_script
@@ -23,24 +25,21 @@ from fencepost.lock.scripts import Busy, Ended, Lost, decode
 # The `server` field of a reply is the identity of the server process.
 
 
-@dataclass(frozen=True, slots=True)
-class Vote:
+class Vote(Struct, frozen=True):
     """The server granted the lock. ``fence`` exceeds every token that it had seen."""
 
     fence: int
     server: str
 
 
-@dataclass(frozen=True, slots=True)
-class Denial:
+class Denial(Struct, frozen=True):
     """The server has granted the lock to another attempt."""
 
     held: Busy
     server: str
 
 
-@dataclass(frozen=True, slots=True)
-class Quarantined:
+class Quarantined(Struct, frozen=True):
     """The server is new or has restarted. It may have lost a vote, so it does not vote yet.
 
     Args:
@@ -56,40 +55,34 @@ class Quarantined:
     server: str
 
 
-@dataclass(frozen=True, slots=True)
-class Voting:
+class Voting(Struct, frozen=True):
     """The server may vote. ``high`` is the highest fencing token that it has seen."""
 
     high: int
     server: str
 
 
-@dataclass(frozen=True, slots=True)
-class Mismatch:
+class Mismatch(Struct, frozen=True):
     """The server was set up with a different ``max_ttl``."""
 
     max_ttl_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class InfoDenied:
+class InfoDenied(Struct, frozen=True):
     """The server denies INFO, which is needed to detect its restarts."""
 
 
-@dataclass(frozen=True, slots=True)
-class Agreed:
+class Agreed(Struct, frozen=True):
     """The server stored the lease's final fencing token."""
 
 
-@dataclass(frozen=True, slots=True)
-class Kept:
+class Kept(Struct, frozen=True):
     """The server still had the vote and extended it."""
 
     server: str
 
 
-@dataclass(frozen=True, slots=True)
-class Joined:
+class Joined(Struct, frozen=True):
     """The server restored a missing vote."""
 
 

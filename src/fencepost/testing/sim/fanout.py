@@ -1,7 +1,8 @@
 """Simulated fan-out to the servers of a quorum, with one step per request."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Any
 
 from fencepost.errors import FencepostError, OutcomeUnknown, Unavailable
