@@ -11,12 +11,10 @@ class Fenced(Protocol):
     @property
     def fence(self) -> int:
         """The fencing token, which is greater than that of every earlier holder."""
-        ...
 
     @property
     def token(self) -> str:
         """The random identifier of the acquisition."""
-        ...
 
 
 def refusal(what: str, fence: int) -> FenceRefused:

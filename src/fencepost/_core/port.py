@@ -56,7 +56,6 @@ class Port(Protocol):
             Overloaded: Too many requests are in flight, or the server is out of memory.
             ServerError: The server replied with an error.
         """
-        ...
 
     async def all[T](self, calls: Sequence[Call[T]], return_exceptions: bool = False) -> list[T]:
         """Run several calls, with one write per server, and return their results in order.
@@ -64,7 +63,6 @@ class Port(Protocol):
         All replies are awaited before the first error is raised. With ``return_exceptions``, each
         error is returned in place of its result.
         """
-        ...
 
     async def call(self, fn: Callable[..., Any], /, *args: Any) -> Any:
         """Call a user's function, such as a loader or an SQL step.
@@ -72,35 +70,27 @@ class Port(Protocol):
         The async port awaits a coroutine function and runs a plain function in a thread. If the
         plain function returns an awaitable, the port awaits that too.
         """
-        ...
 
     async def sleep(self, seconds: float) -> None:
         """Pause the protocol."""
-        ...
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> Task:
         """Start another protocol in the background."""
-        ...
 
     async def wait(self, task: Any) -> Any:
         """Wait for spawned work and return its result (or raise its error)."""
-        ...
 
     def token(self) -> str:
         """Return 128 random bits as 22 characters."""
-        ...
 
     def chance(self) -> float:
         """Return a random number in [0, 1)."""
-        ...
 
     def now(self) -> float:
         """Return seconds on a monotonic clock that keeps running during suspend."""
-        ...
 
     def server_ms(self) -> float:
         """Estimate the server's clock in milliseconds, to within half a round trip."""
-        ...
 
 
 class Cancelled(BaseException):
