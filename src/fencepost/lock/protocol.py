@@ -36,18 +36,9 @@ from fencepost._core.backoff import Backoff
 from fencepost._core.keys import LockKeys, lock_keys
 from fencepost._core.port import Port, Waiter
 from fencepost._core.script import Argument, Call
+from fencepost.lock import scripts
 from fencepost.lock.options import COUNTER_TTL, MAX_TTL
-from fencepost.lock.scripts import (
-    SCRIPTS,
-    Acquired,
-    Busy,
-    Ended,
-    Holder,
-    Lost,
-    Renewed,
-    Scripts,
-    Undone,
-)
+from fencepost.lock.scripts import SCRIPTS, Busy, Holder, Scripts
 
 WAITER_TTL: Final = 1.5
 """Seconds until a queue entry expires unless its waiter polls again."""
@@ -318,7 +309,7 @@ async def acquire(
                     raise
                 await io.sleep(RETRY.delay(failures, io.chance()))
                 continue
-            if isinstance(reply, Acquired):
+            if isinstance(reply, scripts.Acquired):
                 until = sent + request.ttl - drift(request.ttl)
                 if io.now() < until:
                     return Grant(reply.fence, sent, until)
@@ -327,7 +318,7 @@ async def acquire(
                 if io.now() >= deadline and failures > 1:
                     raise slow_reply_error(target, request)
                 continue
-            if isinstance(reply, Ended):
+            if isinstance(reply, scripts.Ended):
                 raise abandoned_error(target)
             if request.wait <= 0 and not progress.in_doubt:
                 progress.open = False  # A single try does not join the queue.
@@ -381,7 +372,7 @@ def abandoned_error(target: LockTarget) -> errors.LeaseLost:
 
 async def maintain(
     io: Port, renewals: Sequence[Renewal], cleanups: Sequence[AcquireCleanup]
-) -> list[Renewed | Lost | Undone]:
+) -> list[scripts.Renewed | scripts.Lost | scripts.Undone]:
     """Send renewals and cleanups in one pipeline and return the replies. Safe to retry."""
     calls = [each.target.renew_call(each.attempt, each.ttl, each.owner) for each in renewals]
     calls += [cleanup.target.undo_call(cleanup.attempt) for cleanup in cleanups]
@@ -416,4 +407,4 @@ async def release(
         if progress.in_doubt:
             clean_up()
         # After a lost reply, LOST can mean that the first request released the lock.
-        return unknown or not isinstance(reply, Lost)
+        return unknown or not isinstance(reply, scripts.Lost)

@@ -17,6 +17,7 @@ from fencepost._core.script import SERVER
 from fencepost.lock.protocol import Grant, drift
 from fencepost.lock.quorum import protocol, tally
 from fencepost.lock.quorum.requests import VOTE_SCRIPTS, Kept, QuorumAttempt, Vote, VoteScripts
+from fencepost.lock.quorum.tally import renewal_outcome
 from fencepost.lock.scripts import Lost
 from fencepost.testing import Faults, Move, Play, Report, Scenario, ScratchServer, explore
 from support.explore import clean, found, mutate
@@ -372,7 +373,7 @@ def test_control_admission_without_the_highest_fence(run: Run) -> None:
 def count_missing_votes(answers: Any, majority: int) -> Any:
     """A mutant that counts a missing vote as renewed."""
     some = [Kept(f"s{n}") if isinstance(item, Lost) else item for n, item in enumerate(answers)]
-    return tally.renewal_outcome(some, majority)
+    return renewal_outcome(some, majority)
 
 
 def force_released_on_majority(world: QuorumWorld) -> dict[str, Any]:
@@ -396,7 +397,7 @@ def test_force_released_lease_is_not_renewed_after_the_next_holder(run: Run) -> 
 def test_control_renewal_that_counts_missing_votes(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol, "renewal_outcome", count_missing_votes)
+    monkeypatch.setattr(tally, "renewal_outcome", count_missing_votes)
     world = QuorumWorld(check_exclusion=False)
     report = run(world, force_released_on_majority(world), final=None)
     found(report, "was renewed after")

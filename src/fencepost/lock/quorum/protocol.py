@@ -41,6 +41,7 @@ from fencepost.lock.protocol import (
     Renewal,
     drift,
 )
+from fencepost.lock.quorum import tally
 from fencepost.lock.quorum.admission import admit
 from fencepost.lock.quorum.requests import (
     Agreed,
@@ -52,20 +53,7 @@ from fencepost.lock.quorum.requests import (
     Vote,
     unresolved,
 )
-from fencepost.lock.quorum.tally import (
-    acquire_error,
-    all_replied,
-    check_identities,
-    cleanup_outcome,
-    count,
-    decided,
-    majority_holder,
-    no_majority,
-    poll_delay,
-    quarantine_elapsed,
-    renewal_outcome,
-    strongest_rival,
-)
+from fencepost.lock.quorum.tally import all_replied, count
 from fencepost.lock.scripts import Holder, Lost, Released, Renewed, Undone
 
 _MAX_BACKOFF_ROUNDS: Final = 6
@@ -96,11 +84,11 @@ class QuorumTarget(LockTarget):
 
     async def inspect(self, io: FanoutPort) -> Holder | None:
         replies = await io.each(self.requests.plain(LockTarget.inspect_call), all_replied)
-        return majority_holder(replies, self.requests.majority)
+        return tally.majority_holder(replies, self.requests.majority)
 
     async def force_release(self, io: FanoutPort) -> Holder | None:
         replies = await io.each(self.requests.plain(LockTarget.force_release_call), all_replied)
-        return majority_holder(replies, self.requests.majority)
+        return tally.majority_holder(replies, self.requests.majority)
 
     async def broadcast(self, io: FanoutPort, call: Call[Any]) -> None:
         servers, majority = len(self.requests.keys), self.requests.majority
@@ -138,20 +126,20 @@ async def acquire(
     majority = requests.majority
     rounds, admissions, subscribed = 0, 0, False
     try:
-        check_identities(io.last)
+        tally.check_identities(io.last)
         while True:
             rounds = min(rounds + 1, _MAX_BACKOFF_ROUNDS)
             # Read the clock first, so that slow replies cannot extend the lease.
             sent, progress.open = io.now(), True
             calls = requests.votes(request, int(io.server_ms() * 1000))
             previous = io.last
-            replies = await io.each(calls, lambda so_far: decided(so_far, majority))
+            replies = await io.each(calls, lambda so_far: tally.decided(so_far, majority))
             progress.record(replies)
             io.last = replies
-            check_identities(replies)
+            tally.check_identities(replies)
             # A server that always replies after the decision must still get admitted.
             recent = [old if new is None else new for new, old in zip_longest(replies, previous)]
-            if any(map(quarantine_elapsed, recent)) and admissions < len(replies):
+            if any(map(tally.quarantine_elapsed, recent)) and admissions < len(replies):
                 admitted = await admit(io, requests, recent)
                 admissions += admitted
                 if admitted and count(replies, Vote) < majority:
@@ -173,15 +161,17 @@ async def acquire(
             # Waiting cannot help if the eviction check rules out every majority.
             refused = sum(not isinstance(reply, Refused) for reply in replies) < majority
             if left <= 0 or closed or refused or (unavailable and not request.retry_errors):
-                raise acquire_error(target, requests, request, replies)
+                raise tally.acquire_error(target, requests, request, replies)
             if not subscribed:
                 # Retry right after subscribing, or a release in between would be missed.
                 subscribed = True
                 await io.call(waiter.listen)
                 continue
-            if progress.before_wait is not None and (rival := strongest_rival(replies)[0]):
+            if progress.before_wait is not None and (rival := tally.strongest_rival(replies)[0]):
                 progress.before_wait(rival, waiter)
-            await io.call(waiter.wait, poll_delay(majority, replies, rounds, left, io.chance()))
+            await io.call(
+                waiter.wait, tally.poll_delay(majority, replies, rounds, left, io.chance())
+            )
     finally:
         if subscribed:
             waiter.close()
@@ -245,19 +235,19 @@ async def maintain(
     admission: tuple[QuorumRequests, Replies] | None = None
     for renewal, replies in zip(renewals, results, strict=False):
         requests = _requests_of(renewal)
-        outcome = renewal_outcome(replies, requests.majority)
+        outcome = tally.renewal_outcome(replies, requests.majority)
         missing = [server for server, reply in enumerate(replies) if isinstance(reply, Lost)]
         if missing and isinstance(outcome, Renewed):
             repairs.append(_renew_calls(renewal, rejoin=missing))
             outcome = Renewed(settled=False)  # A delayed repair must find a tombstone.
         outcomes.append(outcome)
-        if any(map(quarantine_elapsed, replies)):
+        if any(map(tally.quarantine_elapsed, replies)):
             admission = requests, replies
     if repairs:
         await _pipeline(io, repairs)
     if admission is not None:  # There may be no acquire for a long time to do this.
         await admit(io, *admission)
-    return [*outcomes, *map(cleanup_outcome, results[len(renewals) :])]
+    return [*outcomes, *map(tally.cleanup_outcome, results[len(renewals) :])]
 
 
 def _requests_of(item: Renewal | AcquireCleanup) -> QuorumRequests:
@@ -328,4 +318,4 @@ async def release(
         if isinstance(reply, ClientClosed):
             raise reply  # Nothing retries after a close, so the lease expires.
     summary = f"{released} of {servers} servers released {target.describe()}"
-    raise no_majority(summary, majority, replies)
+    raise tally.no_majority(summary, majority, replies)

@@ -10,14 +10,8 @@ from fencepost._core.keys import LockKeys
 from fencepost._core.port import Port
 from fencepost._core.script import SERVER, Call, Script, load_script
 from fencepost.errors import OutcomeUnknown
-from fencepost.lock.protocol import (
-    WAITER_TTL,
-    AcquireAttempt,
-    AcquireRequest,
-    LockTarget,
-    Renewal,
-    ms,
-)
+from fencepost.lock import protocol
+from fencepost.lock.protocol import WAITER_TTL, AcquireRequest, LockTarget, ms
 from fencepost.lock.scripts import Busy, Ended, Lost, decode
 
 # -- The scripts that run on each server of a quorum, and their typed replies.
@@ -172,7 +166,7 @@ class FanoutPort(Port, Protocol):
 
 
 @dataclass(slots=True)
-class QuorumAttempt(AcquireAttempt):
+class QuorumAttempt(protocol.AcquireAttempt):
     """The progress of an attempt on each server.
 
     Args:
@@ -284,7 +278,7 @@ class QuorumRequests:
             for keys, incarnation, needed in zip(self.keys, self.incarnations, behind, strict=True)
         ]
 
-    def renew(self, server: int, renewal: Renewal, *, rejoin: bool) -> Call[Any]:
+    def renew(self, server: int, renewal: protocol.Renewal, *, rejoin: bool) -> Call[Any]:
         """Build the call that renews a vote. With ``rejoin``, it also restores a missing vote."""
         keys = self.keys[server]
         lease = (renewal.attempt, renewal.owner, ms(renewal.ttl), renewal.fence)

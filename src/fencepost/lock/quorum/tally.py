@@ -15,6 +15,7 @@ from fencepost.errors import (
     Refused,
     Unavailable,
 )
+from fencepost.lock import protocol
 from fencepost.lock.protocol import (
     MIN_DELAY,
     RETRY,
@@ -22,9 +23,6 @@ from fencepost.lock.protocol import (
     WAITER_TTL,
     AcquireRequest,
     LockTarget,
-    abandoned_error,
-    slow_reply_error,
-    timeout_error,
 )
 from fencepost.lock.quorum.requests import (
     Denial,
@@ -128,7 +126,7 @@ def acquire_error(
         if isinstance(reply, ClientClosed):
             return reply
         if isinstance(reply, Ended):
-            return abandoned_error(target)
+            return protocol.abandoned_error(target)
         if isinstance(reply, Exception) and not isinstance(reply, _TRANSIENT):
             return reply if isinstance(reply, FencepostError) else Unavailable(str(reply))
     failed = f"could not acquire {target.describe()}"
@@ -136,9 +134,9 @@ def acquire_error(
     if voting >= majority:
         rival, votes = strongest_rival(replies)
         if rival is None:
-            return slow_reply_error(target, request)
+            return protocol.slow_reply_error(target, request)
         if votes >= majority or servers == 1:
-            return timeout_error(target, request, rival)
+            return protocol.timeout_error(target, request, rival)
         return LockTimeout(
             f"{failed}: the votes of {servers} servers were split between several callers",
             owner=rival.owner,
