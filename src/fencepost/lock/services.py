@@ -6,7 +6,6 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
-from fencepost._core import services
 from fencepost._core.port import run_sync
 from fencepost._core.sync import SyncPort
 from fencepost.lock.lease.renewer import LeaseRenewer
@@ -14,10 +13,10 @@ from fencepost.lock.protocol import AcquireCleanup, Renewal, maintain
 from fencepost.lock.sweep import Sweeper
 from fencepost.wire.factory import open_sync
 from fencepost.wire.sharing import Peers
+lazy from fencepost._context import ClientContext
 lazy from fencepost.observe import Hook
 lazy from fencepost.wire.address import Endpoint
 lazy from fencepost.wire.options import WireOptions
-lazy from fencepost.wire.push.subscriber import Subscriber
 
 
 def default_owner() -> str:
@@ -44,23 +43,17 @@ class Services:
 class LockServices(Services):
     """The services of a client."""
 
-    def __init__(
-        self,
-        listed: services.Services,
-        endpoint: Endpoint,
-        options: WireOptions,
-        hook: Hook,
-        subscriber: Subscriber,
-        namespace: str,
-        peers: Peers | None = None,
-    ) -> None:
+    def __init__(self, client: ClientContext) -> None:
+        endpoint, options, hook = client._endpoint, client._wire_options, client._hook
+        peers = client._health.peers
+        subscriber = client._subscriber
         transport = _ServerRenewalTransport(endpoint, options, hook, peers)
-        self._sweeper = Sweeper([endpoint], options, namespace, peers)
+        self._sweeper = Sweeper([endpoint], options, client.namespace, peers)
         renewer = LeaseRenewer(transport, options.timeout, hook, self._sweeper)
         location = f"{endpoint} {getattr(endpoint, 'db', '')}"  # A socket's URL omits the database.
-        super().__init__(listed.add(renewer), subscriber, location)
+        super().__init__(client._services.add(renewer), subscriber, location)
         self._peers = peers
-        self._listed = listed
+        self._listed = client._services
         self._endpoint, self._options, self._hook = endpoint, options, hook
         self._quorum: Services | None = None
         self._lock = threading.Lock()
