@@ -18,7 +18,7 @@ def test_concurrent_calls_use_one_connection(proxy, shared):
         return client._health.run_in_thread([commands.raw("ECHO", number)] * 2, within)
 
     def queued():
-        return sum(len(group._queue) for group in client._health._background._groups.values())
+        return sum(len(group._queue) for group in client._health._pipelines.values())
 
     with Client.from_url(proxy.url, timeout=600) as client, ThreadPoolExecutor(8) as threads:
         proxy.hold("request")

@@ -43,7 +43,7 @@ from fencepost.wire.options import WireOptions
 from fencepost.wire.owed import CallInterrupted, Entries, Owed
 from fencepost.wire.retry import blame_server
 from fencepost.wire.sharing import Peers
-from fencepost.wire.transport import Transport
+from fencepost.wire.transport import Transport, raise_first_error
 from fencepost.wire.trust import Trust
 
 RECOVERED: Final = "the server has recovered"
@@ -55,6 +55,8 @@ _INLINE_REST: Final = 4  # Probes of a silent server may take a fifth of a calle
 _MAX_GRACE: Final = 10.0
 _RECOVERY_WAIT = 0.5
 _RECOVERY_POLL: Final = 0.005
+_MAX_CALLERS: Final = 1000
+_Calls = Sequence[Call[Any]]
 _OpenTransport = Callable[[Endpoint, WireOptions, Hook, None, Peers], Transport]
 
 
@@ -123,7 +125,7 @@ class Health(Service, forks.PerProcess):
         self.trust = Trust(lambda: getattr(reference(), "_endpoint", None))
         self._open_transport = open_transport
         self.peers = Peers()
-        self._background = BackgroundCalls()
+        self._pipelines = WeakValueDictionary[object, GroupCommit[_Calls, list[Any]]]()
         self.outages: dict[Endpoint, Outage] = {}
         self._thread = BackgroundThread("fencepost-health", self._step, optional=True)
         self._log = FailureLog("the probe of the server")
@@ -281,14 +283,38 @@ class Health(Service, forks.PerProcess):
             with contextlib.suppress(RuntimeError):  # The pool's own calls shrink it too.
                 self._thread.start()
 
-    def run_in_thread(self, calls: Sequence[Call[Any]], within: float) -> list[Any]:
-        """Pipeline calls from a background thread, even while the client's event loop is blocked."""
+    def run_in_thread(self, calls: _Calls, within: float) -> list[Any]:
+        """Pipeline calls from a background thread, even while the client's event loop is blocked.
+
+        Concurrent calls form one pipeline. Its transport borrows a connection of the requests if that
+        responds at once, and otherwise opens its own, so it never queues behind requests or a blocked
+        event loop. It is closed after each pipeline, and so costs nothing while the process is idle.
+
+        Only callers with the same servers and ``within`` share a pipeline. None therefore waits for
+        another's silent cluster node, or for another's longer time limit.
+
+        Returns:
+            The replies to ``calls``. Their first error is raised instead.
+        """
         client = self._client()
         if client is None or client.closed:
             raise failures.closed()
         servers = frozenset(self._server_of(str(key)) for call in calls for key in call.keys[:1])
         within = min(within, client._wire_options.timeout)
-        return self._background.run(partial(self._connect, client), servers, calls, within)
+        new = GroupCommit(partial(self._send_pipeline, client, within), _MAX_CALLERS)
+        group = self._pipelines.setdefault((servers, within), new)
+        try:
+            replies = group.join(calls, 2 * within)  # One pipeline may precede its own.
+        except TimeoutError as error:
+            raise OutcomeUnknown(str(error)) from None
+        return raise_first_error(replies)
+
+    def _send_pipeline(
+        self, client: _Client, within: float, batch: Sequence[_Calls]
+    ) -> list[list[Any]]:
+        with contextlib.closing(self._connect(client)) as transport:
+            replies = iter(transport.outcomes([call for calls in batch for call in calls], within))
+        return [list(islice(replies, len(calls))) for calls in batch]
 
     @contextlib.contextmanager
     def temporary_port(self) -> Iterator[Port]:
@@ -424,47 +450,3 @@ class Health(Service, forks.PerProcess):
             self._watchers -= watchers
         for watcher in watchers:
             watcher(False, reason)
-
-
-# -- Lets any number of background threads send their calls on one connection.
-#
-# Concurrent calls form one pipeline. Its transport borrows a connection of the requests if that responds at
-# once, and otherwise opens its own, so it never queues behind requests or a blocked event loop. It is closed
-# after each pipeline, and so costs nothing while the process is idle.
-
-_Calls = Sequence[Call[Any]]
-_MAX_CALLERS: Final = 1000
-
-
-class BackgroundCalls:
-    """The pipelines in flight of one client."""
-
-    def __init__(self) -> None:
-        self._groups = WeakValueDictionary[object, GroupCommit[_Calls, list[Any]]]()
-
-    def run(
-        self, connect: Callable[[], Transport], servers: object, calls: _Calls, within: float
-    ) -> list[Any]:
-        """Return the replies to ``calls``, or raise their first error.
-
-        Only callers with equal ``servers`` and ``within`` share a pipeline. None therefore waits for
-        another's silent cluster node, or for another's longer time limit.
-        """
-        new = GroupCommit(partial(_send, connect, within), _MAX_CALLERS)
-        group = self._groups.setdefault((servers, within), new)
-        try:
-            replies = group.join(calls, 2 * within)  # One pipeline may precede its own.
-        except TimeoutError as error:
-            raise OutcomeUnknown(str(error)) from None
-        for reply in replies:
-            if isinstance(reply, FencepostError):
-                raise reply
-        return replies
-
-
-def _send(
-    connect: Callable[[], Transport], within: float, batch: Sequence[_Calls]
-) -> list[list[Any]]:
-    with contextlib.closing(connect()) as transport:
-        replies = iter(transport.outcomes([call for calls in batch for call in calls], within))
-    return [list(islice(replies, len(calls))) for calls in batch]

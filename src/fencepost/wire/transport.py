@@ -96,7 +96,7 @@ class AsyncTransport(BaseTransport):
             for chunk in batch.chunks():
                 batch.record(await self._send_chunk(chunk))
             results = batch.outcomes
-        return results if return_exceptions else _raise_first_error(results)
+        return results if return_exceptions else raise_first_error(results)
 
     async def _send_chunk(self, calls: Sequence[Call[Any]]) -> list[Any]:
         start = monotonic()
@@ -171,14 +171,15 @@ class Transport(BaseTransport):
         Only failed calls are retried. All calls finish before the first error is raised.
         """
         results = self.outcomes(calls)
-        return results if return_exceptions else _raise_first_error(results)
+        return results if return_exceptions else raise_first_error(results)
 
     @abstractmethod
     def close(self) -> None:
         """Close all connections. Unanswered calls raise ``OutcomeUnknown``."""
 
 
-def _raise_first_error(outcomes: list[Any]) -> list[Any]:
+def raise_first_error(outcomes: list[Any]) -> list[Any]:
+    """Return the outcomes of a pipeline, unless one of them is an error."""
     for outcome in outcomes:
         if isinstance(outcome, BaseException):
             raise outcome
