@@ -356,7 +356,7 @@ def pausable_cluster() -> Iterator[ClusterProcess]:
 @contextlib.contextmanager
 def paused(cluster: ClusterProcess, *servers: SyncServer) -> Iterator[None]:
     """These nodes keep their sockets and answer nothing."""
-    ports = {item._endpoint().port for item in servers}
+    ports = {item.endpoint().port for item in servers}
     nodes = [item for item in cluster.nodes if item.port in ports]
     assert len(nodes) == len(servers)
     for node in nodes:

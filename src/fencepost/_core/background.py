@@ -275,6 +275,7 @@ class BackgroundTask(_Background[Awaitable[float | None]]):
         backoff: Delays between failed steps.
 
     Attributes:
+        task: The task of the latest ``start()``, until ``stop()``.
         last_step: Runs as the task ends, also after a cancellation. ``asyncio.run()`` cancels the
             remaining tasks, and waits for them before it closes the loop.
     """
@@ -282,18 +283,13 @@ class BackgroundTask(_Background[Awaitable[float | None]]):
     last_step: Callable[[], Awaitable[None]] | None = None
 
     def _init_process_state(self) -> None:
-        self._task: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[None] | None = None
         self._woken = asyncio.Event()
-
-    @property
-    def task(self) -> asyncio.Task[None] | None:
-        """The task of the latest ``start()``, until ``stop()``."""
-        return self._task
 
     @property
     def running(self) -> bool:
         """Whether the task is running on an open event loop of this process."""
-        task = self._task
+        task = self.task
         return task is not None and not task.done() and not task.get_loop().is_closed()
 
     def start(self, delay: float = 0.0) -> None:
@@ -303,7 +299,7 @@ class BackgroundTask(_Background[Awaitable[float | None]]):
             return
         self.stopping = False
         self._woken = asyncio.Event()
-        self._task = new_task(self._run(delay, self._woken), self.name)
+        self.task = new_task(self._run(delay, self._woken), self.name)
 
     def wake(self) -> None:
         """Run the next step now. Call this on the task's event loop."""
@@ -314,7 +310,7 @@ class BackgroundTask(_Background[Awaitable[float | None]]):
 
         A task on another event loop is cancelled without waiting.
         """
-        task, self._task = self._task, None
+        task, self.task = self.task, None
         self.stopping = True
         if task is None or task is asyncio.current_task():
             return
@@ -348,21 +344,21 @@ class BackgroundTask(_Background[Awaitable[float | None]]):
     async def _repeat(self, delay: float | None, woken: asyncio.Event) -> None:
         task = asyncio.current_task()
         # Comparing tasks also ends the loop when a step swallows its cancellation.
-        while self._task is task and (delay is not None or woken.is_set()):
+        while self.task is task and (delay is not None or woken.is_set()):
             if delay and not woken.is_set():
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(None if delay == math.inf else delay):
                         await woken.wait()
             else:
                 await asyncio.sleep(0)  # A step that never suspends must not starve the loop.
-            if self._task is not task:
+            if self.task is not task:
                 return
             woken.clear()
             try:
                 delay = await self._step()
             except Exception as error:
                 delay = 0.0
-                if self._task is task:
+                if self.task is task:
                     await asyncio.sleep(self._record_failure(error))
             else:
                 if delay is not None:

@@ -208,7 +208,6 @@ Endpoint = Callable[[], Address]
 class Discovery(ABC):
     """An endpoint that asks other servers for the primary, as Sentinel's clients do."""
 
-    __slots__ = ()
     ready: ClassVar[bool] = True
     primary: Address
     """The primary's credentials, database and TLS settings."""
@@ -225,12 +224,8 @@ class Discovery(ABC):
 class Routing(ABC):
     """An endpoint whose keys are spread over several primaries, as in a cluster."""
 
-    __slots__ = ()
-
-    @property
-    @abstractmethod
-    def primary(self) -> Address:
-        """The credentials and TLS settings that all nodes share."""
+    primary: Address
+    """The credentials and TLS settings that all nodes share."""
 
     @property
     @abstractmethod

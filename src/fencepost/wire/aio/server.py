@@ -26,7 +26,6 @@ from fencepost.wire.failures import closed, lost
 from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import ASKING, BULK_BYTES
-from fencepost.wire.retry import ConnectBackoff
 from fencepost.wire.sharing import Peers, Sharing, halfway_to, request
 from fencepost.wire.transport import AsyncTransport, size_of
 
@@ -57,6 +56,7 @@ class AsyncServer(BaseServer, AsyncTransport):
         self._pool = AsyncPool(endpoint, options, hook)
         self._bulk_pool = AsyncPool(endpoint, options, hook)
         self._pools = (self._pool, self._bulk_pool)
+        self.backoff = self._pool.backoff
         if health is not None:
             peers = health.peers
             self._pool.on_checked = self._bulk_pool.on_checked = health.trust.report
@@ -117,13 +117,13 @@ class AsyncServer(BaseServer, AsyncTransport):
     async def _start_endpoint(self, call: Call[Any]) -> bool:
         """Start an embedded server or load a slot map on first use. Return whether it waited."""
         task = self._starting
-        if is_ready(self._endpoint) or (task is not None and task.done()):
+        if is_ready(self.endpoint) or (task is not None and task.done()):
             return False
         if self._closed:
             raise closed()
         self.admit(call)
         if task is None:
-            task = self._starting = new_task(asyncio.to_thread(self._endpoint))
+            task = self._starting = new_task(asyncio.to_thread(self.endpoint))
             task.add_done_callback(ignore_result)
         await asyncio.wait((task,))
         if task.cancelled():
@@ -226,18 +226,12 @@ class AsyncServer(BaseServer, AsyncTransport):
         self._large_keys[_key(call)] = None
 
     async def _disconnect_if_replaced(self) -> bool:
-        primary = await asyncio.to_thread(
-            discovered_primary, self._endpoint, self._call_timeout / 2
-        )
+        primary = await asyncio.to_thread(discovered_primary, self.endpoint, self._call_timeout / 2)
         disconnected = [pool.disconnect_unless(primary) for pool in self._pools if primary]
         return any(disconnected)
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
-
-    @property
-    def backoff(self) -> ConnectBackoff:
-        return self._pool.backoff
 
     @property
     def connected(self) -> bool:

@@ -72,6 +72,7 @@ class Slots(Routing):
 
     def __init__(self, seeds: tuple[Address, ...]) -> None:
         self.seeds = seeds
+        self.primary = seeds[0]
         self.ranges: tuple[Range, ...] = ()
         self._refresher = BackgroundThread("fencepost-slots", self.try_refresh, optional=True)
         self._refresh_started = 0.0
@@ -87,11 +88,6 @@ class Slots(Routing):
                 for host, port in url.hosts
             )
         )
-
-    @property
-    def primary(self) -> Address:
-        """An address with the credentials and TLS settings of every node."""
-        return self.seeds[0]
 
     @property
     def ready(self) -> bool:

@@ -77,6 +77,7 @@ class Pool:
         self._all: set[Connection] = set()
         self.offset_ms = (time.time() - clock()) * 1000
         self.clock_synced_at = monotonic()
+        self.backoff = ConnectBackoff(min(options.timeout, options.reconnect_timeout))
         self.forget()
 
     def forget(self) -> None:
@@ -87,7 +88,7 @@ class Pool:
         self._idle: list[Connection] = []
         self._waiters: deque[_Waiter] = deque()
         self._size = 0  # Connections that are open or being opened.
-        self.backoff = ConnectBackoff(min(self._options.timeout, self._options.reconnect_timeout))
+        self.backoff.reset()
         self._lost_one = False
         self._shrink_at = 0.0
         self._loans: dict[BlockingConnection, Loan] = {}

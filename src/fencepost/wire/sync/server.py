@@ -29,7 +29,7 @@ from fencepost.wire.failures import lost, no_connection
 from fencepost.wire.handshake import read_time
 from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
-from fencepost.wire.retry import MIN_ATTEMPT_SECONDS, ConnectBackoff
+from fencepost.wire.retry import MIN_ATTEMPT_SECONDS
 from fencepost.wire.sharing import BlockingConnection, Peers, request
 from fencepost.wire.sync.pool import Pool
 from fencepost.wire.transport import Transport
@@ -65,6 +65,7 @@ class SyncServer(BaseServer, Transport):
     ) -> None:
         super().__init__(endpoint, options, health)
         self._pool = Pool(endpoint, options, hook, peers if health is None else health.peers)
+        self.backoff = self._pool.backoff
         if health is not None:
             health.peers.add(self._pool)
             self._pool.on_growth = health.shrink_later
@@ -210,11 +211,11 @@ class SyncServer(BaseServer, Transport):
 
     def _start_endpoint(self, call: Call[Any]) -> bool:
         """Start an embedded server or load a slot map on first use. Return whether it did."""
-        needed = not self._started and not is_ready(self._endpoint)
+        needed = not self._started and not is_ready(self.endpoint)
         if needed:
             self.admit(call)
             try:
-                self._endpoint()
+                self.endpoint()
             except FencepostError as error:
                 self.record_failure(error)
                 raise
@@ -236,15 +237,11 @@ class SyncServer(BaseServer, Transport):
         return reply
 
     async def _disconnect_if_replaced(self) -> bool:
-        primary = discovered_primary(self._endpoint, self._call_timeout / 2)
+        primary = discovered_primary(self.endpoint, self._call_timeout / 2)
         return bool(primary) and self._pool.disconnect_unless(primary)
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  # run_sync() drives this coroutine.
-
-    @property
-    def backoff(self) -> ConnectBackoff:
-        return self._pool.backoff
 
     @property
     def connected(self) -> bool:
