@@ -273,10 +273,13 @@ def test_reply_that_arrives_after_its_invalidation_is_not_stored(
         assert cache.get("k", lambda: 0, consistency="server") == 2
 
 
-def test_unresponsive_tracking_connection_is_replaced(server: ServerProcess) -> None:
+def test_unresponsive_tracking_connection_is_replaced(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fencepost.wire.push.tracking.HEARTBEAT", 0.2)
     near = NearCache(LONG, lambda key: key)
     with Proxy(server) as proxy:
-        tracker = Tracker(lambda: parse_url(proxy.url), WireOptions(), "p:", near, beat=0.2)
+        tracker = Tracker(lambda: parse_url(proxy.url), WireOptions(), "p:", near)
         tracker.start()
         try:
             until_sync(lambda: near.listening)

@@ -25,6 +25,15 @@ def scripted(*results):
     return step, remaining
 
 
+@contextlib.contextmanager
+def running(thread):
+    thread.start(owned=True)
+    try:
+        yield thread
+    finally:
+        thread.stop()
+
+
 def levels(caplog):
     return [record.levelname for record in caplog.records if "sweep" in record.getMessage()]
 
@@ -57,7 +66,7 @@ def test_second_outage_within_the_interval_is_logged_once_it_lasts(caplog, monke
 def test_thread_retries_and_logs_recovery(caplog):
     caplog.set_level(logging.INFO, "fencepost")
     step, remaining = scripted(OSError(), OSError(), 0, None)
-    with BackgroundThread("sweep", step) as thread:
+    with running(BackgroundThread("sweep", step)) as thread:
         thread.join(30)
         assert not thread.running
     assert not remaining
@@ -82,7 +91,7 @@ def test_thread_wakes_and_restarts_until_closed():
     steps = queue.Queue()
     thread = BackgroundThread("sweep", lambda: steps.put(1) or math.inf)
     for _ in range(2):
-        with thread:
+        with running(thread):
             steps.get(timeout=30)
             thread.wake()
             steps.get(timeout=30)
@@ -93,7 +102,7 @@ def test_thread_wakes_and_restarts_until_closed():
 
 
 def test_forked_child_has_no_thread_and_its_own_pid():
-    with BackgroundThread("sweep", lambda: math.inf) as thread:
+    with running(BackgroundThread("sweep", lambda: math.inf)) as thread:
         child = os.fork()
         if not child:
             os._exit(thread.running or forks.pid() != os.getpid())

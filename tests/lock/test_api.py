@@ -413,7 +413,7 @@ async def test_one_lock_object_serves_many_tasks(open_adapter: OpenAdapter) -> N
         for _ in range(20):
             group.create_task(worker())
     assert fences == sorted(set(fences))
-    assert not lock._blocks
+    assert not lock._blocks._blocks
     assert await api.keys() == set()
 
 
@@ -430,7 +430,7 @@ async def test_one_lock_object_serves_many_threads(open_adapter: OpenAdapter) ->
 
     await asyncio.gather(*(api.call(worker) for _ in range(16)))
     assert fences == sorted(set(fences))
-    assert not lock._blocks
+    assert not lock._blocks._blocks
     assert await api.keys() == set()
 
 

@@ -76,7 +76,7 @@ async def test_block_releases_all_locks(api: LockAdapter) -> None:
     assert len(await api.within(locks, lambda leases: leases.fences)) == 2
     with pytest.raises(KeyError, match="mine"):
         await api.within(locks, lambda leases: {}["mine"])
-    assert not locks._blocks
+    assert not locks._blocks._blocks
     assert await api.keys() == set()
 
 

@@ -145,11 +145,11 @@ async def test_call_for_one_server_only_is_never_sent_to_another(
         api = connect(proxy.url, timeout=20)
         identity = (await api.run(WHO([], [SERVER])))[0].decode()
         assert await api.run(ADD(["n"], [1], identity)) == 1
-        assert await api.run(commands.hmget("h", "f", only=identity)) == [None]
+        assert await api.run(commands.mget(["h"], only=identity)) == [None]
         own_server.restart()
         await api.run(commands.get("k"))
         before = len(proxy.requests)
-        for call in (ADD(["n"], [1], identity), commands.hmget("h", "f", only=identity)):
+        for call in (ADD(["n"], [1], identity), commands.mget(["h"], only=identity)):
             with pytest.raises(OtherServer):
                 await api.run(call)
             with pytest.raises(OtherServer):

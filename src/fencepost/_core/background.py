@@ -225,13 +225,6 @@ class BackgroundThread(_Background[float | None]):
         if thread is not None and thread is not threading.current_thread():
             thread.join(timeout)
 
-    def __enter__(self) -> Self:
-        self.start(owned=True)
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self.stop()
-
     def _run(self, delay: float | None) -> None:
         failed = False
         try:

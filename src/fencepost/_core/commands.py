@@ -26,11 +26,9 @@ def unchanged(reply: Any) -> Any:
 # The read commands pass positional arguments, which makes a Call about 30% cheaper to build.
 
 
-def hmget(key: str, *fields: str, only: str = "") -> Call[list[str | None]]:
+def hmget(key: str, *fields: str) -> Call[list[str | None]]:
     """Read fields of a hash. A missing field is None."""
-    return Call(
-        "hmget", ("HMGET", key, *fields), _optional_strings, (key,), None, True, False, only
-    )
+    return Call("hmget", ("HMGET", key, *fields), _optional_strings, (key,), None, True)
 
 
 def get(key: str) -> Call[bytes | None]:

@@ -55,9 +55,6 @@ class OpenBlocks[L: Releasable]:
     def __init__(self) -> None:
         self._blocks: dict[_Block[L], bool] = {}
 
-    def __len__(self) -> int:
-        return len(self._blocks)
-
     def held_by(self, caller: object, name: str) -> list[L]:
         """Return the valid leases on ``name`` that could not be released while ``caller`` waits."""
         if not self._blocks:

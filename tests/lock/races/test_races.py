@@ -282,7 +282,7 @@ async def test_expired_lease_leaves_no_local_state(api: LockAdapter, rival: Lock
 
     with pytest.raises(LeaseLost, match=r"before the block finished|was cancelled"):
         await api.within(lock, body)
-    assert not lock._blocks
+    assert not lock._blocks._blocks
     await api.settled()
     await api.within(lock, lambda lease: None)
     assert await rival.keys() == set()

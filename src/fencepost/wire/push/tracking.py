@@ -42,18 +42,12 @@ class Tracker(PushConnection):
         options: Timeouts.
         prefix: The key prefix to track.
         listener: Receives the changes.
-        beat: Seconds between heartbeats.
     """
 
     def __init__(
-        self,
-        endpoint: Endpoint,
-        options: WireOptions,
-        prefix: str,
-        listener: InvalidationListener,
-        beat: float = HEARTBEAT,
+        self, endpoint: Endpoint, options: WireOptions, prefix: str, listener: InvalidationListener
     ) -> None:
-        super().__init__("fencepost-tracker", "near-cache tracking", endpoint, options, beat)
+        super().__init__("fencepost-tracker", "near-cache tracking", endpoint, options, HEARTBEAT)
         self._prefix = prefix
         self._listener = listener
         self._redirecting: Connection | None = None  # The second connection under RESP2.
