@@ -575,7 +575,7 @@ def test_hedge_ends_if_its_caller_is_interrupted_while_its_thread_starts():
 
 def test_control_read_that_is_not_repeated_fails_the_others(site, monkeypatch):
     monkeypatch.setattr(
-        group_commit.GroupCommit, "_repeatable", property(lambda _: False, lambda *_: None), False
+        group_commit.GroupCommit, "repeatable", property(lambda _: False, lambda *_: None), False
     )
     with pytest.raises(group_commit.Interrupted):
         interrupt_at_each_wait(site, first_write_behind)

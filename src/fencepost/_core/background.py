@@ -17,6 +17,7 @@ import logging
 import math
 import threading
 from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import Final, Self
 
 from fencepost._core import forks, uwsgi
@@ -30,6 +31,7 @@ from fencepost.observe import LogLimit, log
 _BACKOFF: Final = Backoff()
 
 
+@dataclass(eq=False, repr=False)
 class FailureLog:
     """Logs the failures of a repeated activity, and its recovery, without flooding the log.
 
@@ -47,19 +49,14 @@ class FailureLog:
         failures: Number of failures since the last success.
     """
 
-    def __init__(
-        self,
-        activity: str,
-        logger: logging.Logger = log,
-        *,
-        interval: float = 60.0,
-        expected: tuple[type[BaseException], ...] = (FencepostError, OSError),
-    ) -> None:
-        self._activity = activity
-        self._logger = logger
-        self._interval = interval
-        self._expected = expected
-        self._limit = LogLimit(interval=interval)
+    activity: str
+    logger: logging.Logger = log
+    _: KW_ONLY
+    interval: float = 60.0
+    expected: tuple[type[BaseException], ...] = (FencepostError, OSError)
+
+    def __post_init__(self) -> None:
+        self._limit = LogLimit(interval=self.interval)
         self._warned = False
         self._failing_since = 0.0
         self.failures = 0
@@ -70,19 +67,19 @@ class FailureLog:
         if not self.failures:
             self._failing_since = now
         self.failures += 1
-        new_outage = not self._warned and now - self._failing_since >= self._interval / 30
+        new_outage = not self._warned and now - self._failing_since >= self.interval / 30
         # A lost connection and the failure to open another are the same outage.
         kind = Unavailable if isinstance(error, ConnectionError) else type(error)
         if not self._limit.due(now, kind) and not new_outage:
             return
         self._warned = True
-        self._logger.warning(
+        self.logger.warning(
             "%s failed%s: %s: %s",
-            self._activity,
+            self.activity,
             f" {self.failures} times in a row" if self.failures > 1 else "",
             type(error).__name__,
             printable(error),
-            exc_info=None if isinstance(error, self._expected) else error,
+            exc_info=None if isinstance(error, self.expected) else error,
         )
 
     def succeeded(self) -> None:
@@ -90,7 +87,7 @@ class FailureLog:
         if self._warned:
             self._warned = False
             outage = clock() - self._failing_since
-            self._logger.info("%s recovered after %.1f s", self._activity, outage)
+            self.logger.info("%s recovered after %.1f s", self.activity, outage)
         self.failures = 0
 
 

@@ -11,6 +11,7 @@ that use locks take turns to advance one SCAN instead. Its cost does not grow wi
 import re
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from typing import Final
 
 from fencepost._core import commands
@@ -89,20 +90,16 @@ async def take_turn(io: Port, namespace: str) -> bool:
     return False
 
 
+@dataclass(eq=False, repr=False)
 class Sweeper:
     """Sweeps the servers of one client or quorum in a thread, which cannot delay a renewal."""
 
-    def __init__(
-        self,
-        endpoints: Sequence[Endpoint],
-        options: WireOptions,
-        namespace: str,
-        peers: Peers | None = None,
-    ) -> None:
-        self._peers = peers
-        self._endpoints = endpoints
-        self._options = options
-        self._namespace = namespace
+    endpoints: Sequence[Endpoint]
+    options: WireOptions
+    namespace: str
+    peers: Peers | None = None
+
+    def __post_init__(self) -> None:
         self._due = clock() + FIRST_DELAY
         self._failure_log = FailureLog("sweeping expired leases", interval=3600.0)
         self._thread = BackgroundThread("fencepost-lease-sweeper", self._step)
@@ -124,19 +121,17 @@ class Sweeper:
 
     def _step(self) -> None:
         clean_servers = 0
-        for endpoint in self._endpoints:
+        for endpoint in self.endpoints:
             if self._thread.stopping:
                 return
             try:
-                with closing(
-                    open_sync(endpoint, self._options, Hook(), peers=self._peers)
-                ) as server:
+                with closing(open_sync(endpoint, self.options, Hook(), peers=self.peers)) as server:
                     port = SyncPort(server.run, server.all, server.server_ms)
-                    if run_sync(take_turn(port, self._namespace)):
+                    if run_sync(take_turn(port, self.namespace)):
                         clean_servers += 1
             except (ServerError, Denied) as error:
                 self._failure_log.failed(error)
             except FencepostError:
                 pass  # The renewer reports outages, and the next turn tries again.
-        if clean_servers == len(self._endpoints):
+        if clean_servers == len(self.endpoints):
             self._due = clock() + _CLEAN_INTERVALS * INTERVAL
