@@ -78,8 +78,7 @@ def _feature(call: Call[Any]) -> str | None:
             return "likes"
         case "cache", "put":
             return "write-behind"
-        case _:
-            return None
+    return None
 
 
 class EvictionGuard:

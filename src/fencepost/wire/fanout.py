@@ -323,9 +323,8 @@ class SyncFanout(SyncPort):
         if rejection := health.rejection():
             round_.deliver(index, rejection)
             return
-        self._workers[index].submit(
-            lambda: round_.deliver(index, self._send(health, send, deadline))
-        )
+        workers = self._workers[index]
+        workers.submit(lambda: round_.deliver(index, self._send(health, send, deadline)))
 
     def _send(self, health: _Health, send: Callable[[], Any], deadline: float) -> Any:
         """Return a server's answer. This runs in a worker, where no signal can interrupt it."""

@@ -78,7 +78,13 @@ class AskRedirect(Moved):
 
 
 _OUT_OF_MEMORY: Final = "the server is out of memory and applied nothing"
-_NOT_READY: Final = ("LOADING", "BUSY", "MASTERDOWN", "TRYAGAIN", "CLUSTERDOWN")
+_ERROR_TYPES: Final[dict[str, type[ServerError]]] = {
+    "NOSCRIPT": ScriptMissing,
+    "MOVED": Moved,
+    "ASK": AskRedirect,
+    **dict.fromkeys(("READONLY", "STALELINK"), NotPrimary),
+    **dict.fromkeys(("LOADING", "BUSY", "MASTERDOWN", "TRYAGAIN", "CLUSTERDOWN"), NotReady),
+}
 _NO_WRITES: Final = ("NOREPLICAS", "MISCONF")
 # Redis 6.2 wraps errors from scripts: "ERR Error running script ... @user_script:3: -READONLY ..."
 _WRAPPED: Final = re.compile(r"^ERR Error running script .*?@user_script: ?\d+: -?(?=[A-Z]+ )")
@@ -88,27 +94,17 @@ def error_of(text: str) -> Exception:
     """Return the exception for an error reply."""
     text = _WRAPPED.sub("", text)
     code = text.partition(" ")[0]
-    if code == "NOSCRIPT":
-        return ScriptMissing(text)
-    if code in ("READONLY", "STALELINK"):
-        return NotPrimary(text)
-    if code == "MOVED":
-        return Moved(text)
-    if code == "ASK":
-        return AskRedirect(text)
     if code == "CROSSSLOT":
         return Refused(
             f"{text}. In a cluster, the keys of a call must share a slot. If the call need not "
             "be atomic, make one call per key. Otherwise move the values to keys with a common "
             "hash tag, as in {tag}:a and {tag}:b. Nothing was applied"
         )
-    if code in _NOT_READY:
-        return NotReady(text)
     if code == "OOM":
         return Overloaded(f"{_OUT_OF_MEMORY}: {text}")
     if code in _NO_WRITES:  # A script is rejected at its first write.
         return NoWrites(f"the server is rejecting writes and applied nothing: {text}")
-    return ServerError(text)
+    return _ERROR_TYPES.get(code, ServerError)(text)
 
 
 def is_out_of_memory(error: Exception) -> bool:
@@ -134,11 +130,7 @@ def make_reader() -> Any:
     return hiredis.Reader(protocolError=ConnectionError, replyError=error_of, notEnoughData=NOTHING)
 
 
-class _Nothing:
-    __slots__ = ()
-
-
-NOTHING: Final = _Nothing()
+NOTHING: Final = object()
 Push: Final = hiredis.PushNotification
 
 

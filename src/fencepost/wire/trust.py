@@ -47,9 +47,8 @@ class Trust:
             self._rejecting[server] = clock() * 1000 + info.offset_ms
         elif not (self._rejecting.pop(server, 0.0) or info.restored_ms):
             return
-        self.latest_ms = max(
-            [0.0, *self._restored.copy().values(), *self._rejecting.copy().values()]
-        )
+        times = [*self._restored.copy().values(), *self._rejecting.copy().values()]
+        self.latest_ms = max([0.0, *times])
 
     def distrusts(self, key: str, created_ms: int) -> bool:
         """Return whether an entry with this Redis key and time may have missed an invalidation."""

@@ -517,9 +517,8 @@ async def open_connection(
         if not connection.lost:
             connection.descriptor = transport.get_extra_info("socket").fileno()
             # uvloop's socket wrapper does not support every option, so tune a duplicate.
-            with socket.socket(
-                fileno=platforms.duplicate_descriptor(connection.descriptor)
-            ) as sock:
+            duplicate = platforms.duplicate_descriptor(connection.descriptor)
+            with socket.socket(fileno=duplicate) as sock:
                 sock.setblocking(False)
                 tcp.tune(sock)
                 tcp.limit_delivery(sock, options.timeout)

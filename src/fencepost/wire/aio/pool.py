@@ -106,9 +106,8 @@ class AsyncPool:
 
     def is_receiving(self) -> bool:
         """Return whether a large reply keeps arriving, even on a retired connection."""
-        return any(
-            not each.lost and each.receiving_until > monotonic() for each in self._connections()
-        )
+        connections = self._connections()
+        return any(not each.lost and each.receiving_until > monotonic() for each in connections)
 
     def disconnect_if_idle(self) -> bool:
         """Close the connection unless it is in use, and return whether the pool is now empty."""
@@ -179,13 +178,11 @@ class AsyncPool:
     def _expire(self, waiter: asyncio.Future[None]) -> None:
         if not waiter.done():
             timeout = self._options.timeout
-            waiter.set_exception(
-                Overloaded(
-                    f"the connection was full of unanswered requests for {timeout:g} s. Nothing was "
-                    "sent; reduce concurrency, or raise max_requests and max_bytes",
-                    retry_after=timeout,
-                )
+            message = (
+                f"the connection was full of unanswered requests for {timeout:g} s. Nothing was "
+                "sent; reduce concurrency, or raise max_requests and max_bytes"
             )
+            waiter.set_exception(Overloaded(message, retry_after=timeout))
 
     def _admit(self) -> None:
         """Grant as many permits as the connection, or a new one, has capacity for."""

@@ -162,9 +162,8 @@ class AsyncServer(BaseServer, AsyncTransport):
             reply = await future
         finally:
             timer.cancel()
-        if (type(reply) is bytes and len(reply) > BULK_BYTES) or (
-            large_request and not call.script
-        ):
+        large_reply = type(reply) is bytes and len(reply) > BULK_BYTES
+        if large_reply or (large_request and not call.script):
             self._remember_large(call)
         elif bulk:
             self._large_keys.pop(_key(call), None)

@@ -62,7 +62,3 @@ class AsyncCluster(BaseCluster[AsyncServer], AsyncTransport):
     def close_nowait(self) -> None:
         for node in self.nodes.close():
             node.close_nowait()
-
-    def forget(self) -> None:
-        for node in self.nodes.forget():
-            node.forget()

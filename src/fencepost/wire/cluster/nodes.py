@@ -98,10 +98,11 @@ class Nodes[N: BaseServer]:
             self._closed = True
             return self.all()
 
-    def forget(self) -> list[N]:
-        """Replace the lock in a forked child, and return the transports to reset."""
+    def forget(self) -> None:
+        """Replace the lock in a forked child, and reset the transports."""
         self._lock = threading.RLock()
-        return self.all()
+        for node in self.all():
+            node.forget()
 
     def all(self) -> list[N]:
         """Return every transport."""
@@ -171,6 +172,9 @@ class BaseCluster[N: BaseServer](BaseTransport):
             self._clock_source = next(connected, self._clock_source)
         return self._clock_source.server_ms()
 
+    def forget(self) -> None:
+        self.nodes.forget()
+
 
 class Special(Enum):
     """Commands that cannot be routed by one of their arguments."""
@@ -190,9 +194,8 @@ def routing_key(call: Call[Any]) -> Any:
     if call.script is not None:
         return None
     args = call.args
-    name = (
-        args[0] if isinstance(args[0], str) else bytes(args[0]).decode(errors="replace")
-    ).upper()
+    command = args[0] if isinstance(args[0], str) else bytes(args[0]).decode(errors="replace")
+    name = command.upper()
     if name in _KEY_FIRST and len(args) > 1:
         return args[1]
     if name in _KEY_SECOND and len(args) > 2:

@@ -105,7 +105,3 @@ class SyncCluster(BaseCluster[SyncServer], Transport):
     def close(self) -> None:
         for node in self.nodes.close():
             node.close()
-
-    def forget(self) -> None:
-        for node in self.nodes.forget():
-            node.forget()

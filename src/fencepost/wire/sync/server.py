@@ -89,11 +89,9 @@ class SyncServer(BaseServer, Transport):
             error = caught
         finally:
             pool.release(connection, error)
-        return (
-            call.parse(reply)
-            if error is None
-            else self.retry(call, error, start, self._call_timeout)
-        )
+        if error is None:
+            return call.parse(reply)
+        return self.retry(call, error, start, self._call_timeout)
 
     def run_shared[T](self, call: Call[T]) -> T:
         # Signal handlers raise in the main thread, so other threads must never depend on it.
