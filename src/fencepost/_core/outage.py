@@ -70,9 +70,8 @@ def fallback_of(call: Call[Any]) -> Fallback:
 
 def is_temporary(error: BaseException) -> bool:
     """Return whether a failed change can succeed later, without a change to the configuration."""
-    if isinstance(
-        error, errors.ServerError
-    ):  # A hosted server replies with errors while over its quota.
+    if isinstance(error, errors.ServerError):
+        # A hosted server replies with errors while over its quota.
         return not str(error).startswith(("NOPERM", "NOAUTH", "WRONGTYPE", "ERR unknown command"))
     if isinstance(error, errors.ClientClosed | errors.Denied | UnstableScan):
         return False
@@ -92,8 +91,7 @@ class IndependentSteps:
     The order of the steps holds only if none fails, so the caller must repeat a failed block.
     """
 
-    def __init__(self) -> None:
-        self.failure: errors.FencepostError | None = None
+    failure: errors.FencepostError | None = None
 
     def __enter__(self) -> Self:
         return self

@@ -14,6 +14,7 @@ from contextvars import ContextVar, copy_context
 from time import monotonic
 from typing import Any, Final
 
+from fencepost._libraries.asyncio import running_loop
 from fencepost.errors import OutcomeUnknown
 
 GRACE = 1.0
@@ -39,10 +40,7 @@ def applying(cutoff: Cutoff | None) -> Iterator[None]:
 
 
 def _caller() -> object:
-    try:
-        return asyncio.current_task() or threading.get_ident()
-    except RuntimeError:  # This thread has no event loop.
-        return threading.get_ident()
+    return (running_loop() and asyncio.current_task()) or threading.get_ident()
 
 
 class Cutoff:

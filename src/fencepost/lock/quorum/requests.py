@@ -308,6 +308,5 @@ class QuorumRequests:
 
     def status(self) -> list[Call[Any]]:
         """Build the calls that read each server's voting status."""
-        return [
-            self.scripts.status((key,), (ms(self.max_ttl), SERVER)) for key in self.incarnations
-        ]
+        args = (ms(self.max_ttl), SERVER)
+        return [self.scripts.status((key,), args) for key in self.incarnations]
