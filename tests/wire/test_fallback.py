@@ -7,6 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from fencepost import AsyncClient, Client, OutcomeUnknown, Unavailable
+from fencepost._core.outage import with_fallback
 from fencepost.cache import CacheBypassed
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
 from fencepost.likes import LikeOptions, LikeStatus, SqlLikes
@@ -36,7 +37,7 @@ async def client(request, own_server):
 
 
 async def test_call_fails_at_once_until_the_probe_reaches_the_server(client, own_server):
-    with retry.with_fallback():
+    with with_fallback():
         for message in ("no server answers", "is down"):
             with pytest.raises(Unavailable, match=message) as caught:
                 await call(client.command, "PING")
@@ -126,7 +127,7 @@ async def test_cache_and_its_functions_report_an_outage_once(client):
 
 
 async def test_probe_ends_with_its_client(client):
-    with retry.with_fallback(), pytest.raises(Unavailable):
+    with with_fallback(), pytest.raises(Unavailable):
         await call(client.command, "PING")
     assert client._health._thread.running
     await call(client.aclose if isinstance(client, AsyncClient) else client.close)

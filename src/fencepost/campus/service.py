@@ -11,6 +11,7 @@ from starlette.concurrency import run_in_threadpool
 lazy from sqlalchemy import Engine
 
 from fencepost import AsyncClient, errors
+from fencepost._core.outage import with_fallback
 from fencepost.campus.auth.sessions import Sessions
 from fencepost.campus.domain.activities import Activity, Cursor, NewActivity
 from fencepost.campus.domain.authors import Authors
@@ -20,7 +21,6 @@ from fencepost.campus.domain.reservations import Reservations
 from fencepost.campus.logs import log
 from fencepost.campus.metrics.registry import Metrics
 from fencepost.campus.problems import from_database, not_durable, not_erased, retry_later, unchanged
-from fencepost.wire.retry import with_fallback
 lazy from fencepost.campus.auth.oidc import Provider
 lazy from fencepost.campus.settings import Settings
 lazy from fencepost.likes import AsyncLikes, Durability, LikeResult, LikeStatus

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from fencepost._core.backoff import Backoff, jitter
 from fencepost._core.outage import Fallback, fallback_of
-from fencepost._core.outage import with_fallback as with_fallback
 from fencepost._core.script import Call, OtherServer
 from fencepost.errors import (
     ClientClosed,

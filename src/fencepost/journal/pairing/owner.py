@@ -19,12 +19,12 @@ import msgspec
 
 from fencepost._core import commands
 from fencepost._core.forks import PerProcess
+from fencepost._core.outage import with_fallback
 from fencepost._core.port import Port
 from fencepost.errors import Overloaded
 from fencepost.journal.pairing.checks import SET_OWNER, Pairing, Record
 from fencepost.journal.pairing.presence import LEASE_TIME, Leases, digest
 from fencepost.journal.protocol import PendingCheck
-from fencepost.wire.retry import with_fallback
 
 _IDENTIFY_INTERVAL: Final = 60.0  # A failover can change the database's names.
 _RESUME_POLL: Final = 0.005

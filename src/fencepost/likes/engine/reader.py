@@ -12,6 +12,7 @@ from uuid import UUID
 from fencepost import errors
 from fencepost._core import sql_limits
 from fencepost._core.iterables import batches, grouped
+from fencepost._core.outage import with_fallback
 from fencepost._core.port import Port
 from fencepost._core.text import printable
 from fencepost.journal.protocol import TRANSIENT_ERRORS
@@ -27,7 +28,7 @@ from fencepost.likes.protocol.load import MAX_LOAD_BATCH, ItemLocked, ItemUnsave
 from fencepost.likes.protocol.pages import PageReader
 from fencepost.likes.protocol.rows import RowQuery
 from fencepost.observe import LogLimit
-from fencepost.wire.retry import from_server, with_fallback
+from fencepost.wire.retry import from_server
 
 PageStatuses = Sequence[LikeStatus | None]
 """A status per item, or None for an item that does not exist."""

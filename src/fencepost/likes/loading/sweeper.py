@@ -17,6 +17,7 @@ from typing import Final
 
 from fencepost._context import ClientContext
 from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
+from fencepost._core.outage import with_fallback
 from fencepost._core.port import Port
 from fencepost._core.script import Call, OtherServer
 from fencepost._core.sql_limits import Limit
@@ -28,7 +29,6 @@ from fencepost.likes.loading.budget import MemoryBudget, read_memory, risk_of_de
 from fencepost.likes.loading.progress import Progress, Turn, TurnLost, ask_for_room, read_progress
 from fencepost.likes.loading.walk import PERIOD, EpochEnded, Walk
 from fencepost.likes.protocol.shard import Shards
-from fencepost.wire.retry import with_fallback
 
 log = logging.getLogger("fencepost.likes")
 POLL_INTERVAL = 5.0
