@@ -9,7 +9,6 @@ import queue
 import threading
 import weakref
 
-from fencepost._core import forks
 from fencepost._core.background import BackgroundTask, BackgroundThread, FailureLog
 
 
@@ -101,11 +100,11 @@ def test_thread_wakes_and_restarts_until_closed():
     assert steps.empty()
 
 
-def test_forked_child_has_no_thread_and_its_own_pid():
+def test_forked_child_has_no_thread():
     with running(BackgroundThread("sweep", lambda: math.inf)) as thread:
         child = os.fork()
         if not child:
-            os._exit(thread.running or forks.pid() != os.getpid())
+            os._exit(thread.running)
         assert os.waitpid(child, 0)[1] == 0
         assert thread.running
 

@@ -33,11 +33,6 @@ _reset_locks: Final[dict[int, threading.RLock]] = {}  # By pid, so that a child 
 _thread_local = threading.local
 
 
-def pid() -> int:
-    """Return the id of the current process, also if a fork has not been noticed yet."""
-    return os.getpid()
-
-
 def notice() -> None:
     """Reset the inherited state if this process was forked without Python's hooks."""
     if (current := os.getpid()) == _pid:

@@ -17,6 +17,7 @@ import contextlib
 import contextvars
 import logging
 import math
+import os
 import sys
 import threading
 import time
@@ -53,7 +54,7 @@ _deferring: Final = contextvars.ContextVar("fencepost_deferred_logs", default=0)
 @contextlib.contextmanager
 def deferred() -> Iterator[None]:
     """Defer the records of watched loggers in this block, and in the tasks that it starts."""
-    token = _deferring.set(forks.pid())
+    token = _deferring.set(os.getpid())
     try:
         yield
     finally:
@@ -150,7 +151,7 @@ class LogThread(Service, forks.PerProcess):
 
     def _filter(self, logger: logging.Logger, record: logging.LogRecord) -> bool:
         """Return whether the caller must handle the record itself."""
-        if _deferring.get() != forks.pid():
+        if _deferring.get() != os.getpid():
             return True
         loop = running_loop()
         if loop is None and current_job.get(None) is not None:
