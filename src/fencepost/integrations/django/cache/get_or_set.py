@@ -34,7 +34,7 @@ from fencepost.errors import FencepostError
 from fencepost.integrations.django.cache import changes, protocol, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS
 from fencepost.integrations.django.cache.protocol import CLAIM, MISSING, Expiry, get_call, swap
-from fencepost.integrations.django.db.waiter_view import WaiterView
+from fencepost.integrations.django.db.transactions import LoaderView
 from fencepost.observe import log
 from fencepost.port import Call, Cancelled, Port, command
 
@@ -62,7 +62,7 @@ async def get_or_load(
     expiry: Expiry,
     lease: float,
     cancelled: type[BaseException] = Cancelled,
-    view: WaiterView | None = None,
+    view: LoaderView | None = None,
     compressor: Any = None,
     report: Callable[[str, str], None] = lambda outcome, reason: None,
 ) -> Any:
@@ -127,7 +127,7 @@ class _Claim(NamedTuple):
 
 
 async def _claim(
-    io: Port, key: str, marker: bytes, lease: float, view: WaiterView | None
+    io: Port, key: str, marker: bytes, lease: float, view: LoaderView | None
 ) -> _Claim:
     """Wait until a key has a value, or until the caller should load it."""
     writing = view is not None and view.writing
@@ -181,7 +181,7 @@ def _marker_ttl_ms(lease: float) -> int:
     return _GRACE_MS + int(1000 * (lease or -2 * _TAKEOVER_STEP))
 
 
-def _takeover_delay(lease: float, view: WaiterView | None) -> float:
+def _takeover_delay(lease: float, view: LoaderView | None) -> float:
     """Return the seconds for which a waiter leaves an ended lease to better successors.
 
     The waiters could hold the whole pool, and a successor without a connection would then be stuck.
@@ -194,7 +194,7 @@ def _takeover_delay(lease: float, view: WaiterView | None) -> float:
     return step if is_connected else 2 * step
 
 
-def _wait_limit(lease: float, view: WaiterView | None, if_blocking: int, waited: float) -> float:
+def _wait_limit(lease: float, view: LoaderView | None, if_blocking: int, waited: float) -> float:
     """Return the seconds to wait. A caller that may block the loaders has ``if_blocking`` leases.
 
     The view may need a query to tell, so it is not asked during the call's first lease. It is asked
@@ -223,7 +223,7 @@ async def _load_outdated(
     load: Callable[[], Any],
     lease: float,
     cancelled: type[BaseException],
-    view: WaiterView,
+    view: LoaderView,
     arrival: Arrival,
     compressor: Any,
 ) -> Any:
@@ -251,14 +251,14 @@ async def _load_outdated(
     return value
 
 
-def _warn_uncommitted(view: WaiterView) -> None:
+def _warn_uncommitted(view: LoaderView) -> None:
     message = "get_or_set() did not store a value, because %s"
     if message not in _warned:
         _warned.add(message)
         log.warning(message, view._explain_writes(), stack_info=True)  # noqa: SLF001
 
 
-async def _check_load(io: Port, key: str, view: WaiterView) -> Arrival | None:
+async def _check_load(io: Port, key: str, view: LoaderView) -> Arrival | None:
     """Return the proof that a loader read only committed rows, from after the key's last change."""
     if view.has_written():
         if len(_unstored) >= _MAX_UNSTORED:
@@ -269,11 +269,11 @@ async def _check_load(io: Port, key: str, view: WaiterView) -> Arrival | None:
     return await _check_age(io, key, view)
 
 
-def _has_read(view: WaiterView) -> bool:
+def _has_read(view: LoaderView) -> bool:
     return view.age() is not None or view._earlier_reads() is not None  # noqa: SLF001
 
 
-async def _check_age(io: Port, key: str, view: WaiterView) -> Arrival | None:
+async def _check_age(io: Port, key: str, view: LoaderView) -> Arrival | None:
     """Return the proof that a transaction or request has missed no change of the key."""
     records = changes.of_entry(key), changes.of_namespace(key)
     calls = [command("PTTL", name, resend=True) for name in records]
