@@ -26,9 +26,11 @@ class KindReads(Reads):
 
     def __init__(self, tables: LikeTables, kinds: KindColumn, ids: store.Ids, url: URL) -> None:
         super().__init__(tables, ids, url)
-        self.postgres_snapshots = None
         self._kinds = kinds
         self._kind_query = select(kinds.column).where(tables.is_like)
+        self._status_statement = (
+            Precompiled(_status_query(tables, kinds)) if self.postgres else None
+        )
 
     def states(
         self, connection: Connection, pairs: Sequence[tuple[store.Id, store.Id]]
@@ -62,6 +64,50 @@ class KindReads(Reads):
                 new_snapshot(epochs.get(scope_of(shard), 0), tallies.get(item), users, state)
             )
         return snapshots
+
+    def statuses(self, connection: Connection, request: store.StatusRequest) -> store.Statuses:
+        """Return the epochs, counts and states of one snapshot. PostgreSQL needs one statement."""
+        if self._status_statement is not None:
+            return self._statuses_at_once(connection, self._status_statement, request)
+        places, items, pairs, _ = request
+        epochs = self.epochs(connection, places)
+        tallies = self.tallies(connection, items)
+        states = self.states(connection, pairs)
+        return store.Statuses(
+            [epochs.get(scope_of(place), 0) for place in places],
+            [*map(tallies.get, items)],
+            KindsBy({index: states[pair] for index, pair in enumerate(pairs) if pair in states}),
+        )
+
+    def _statuses_at_once(
+        self, connection: Connection, statement: Precompiled, request: store.StatusRequest
+    ) -> store.Statuses:
+        kinds = self._kinds
+        parameters = {
+            "shards_scope": array_literal([*map(scope_of, request.places)]),
+            "wanted_id": array_literal(request.items),
+            "given_p_item": array_literal([item for item, _ in request.pairs]),
+            "given_p_user": array_literal([user for _, user in request.pairs]),
+        }
+        (document,) = statement.one(connection, parameters)
+        epochs, counts, rows = msgspec.json.decode(document)
+        dialect = connection.dialect
+        convert = kinds.column.type.dialect_impl(dialect).result_processor(dialect, None)
+        kind_of = convert or (lambda stored: stored)  # JSON has bypassed the column's type.
+
+        def tally(numbers: list[Any]) -> Tally:
+            return Tally({kinds.key(kind_of(stored)): number for stored, number in numbers})
+
+        def kept_tally(found: list[Any]) -> Tally:
+            numbers, stored = found
+            return _at_least_columns(self._tables, tally(numbers), stored)
+
+        count = kept_tally if self._tables.kept_counts else tally
+        return store.Statuses(
+            [epoch or 0 for epoch in epochs],
+            [None if numbers is None else count(numbers) for numbers in counts],
+            kinds.by_owner((index, kind_of(stored)) for stored, index in rows),
+        )
 
     def scan_likers(
         self, connection: Connection, item: store.Id, limit: int, after: store.Id | None
@@ -110,60 +156,6 @@ class KindReads(Reads):
         return [
             self.likers(connection, item, limit, None, *rest) for item, limit, *rest in requests
         ]
-
-
-class KindStatusReads:
-    """Implements ``statuses`` of a store with kinds. PostgreSQL needs one statement for it."""
-
-    def __init__(self, tables: LikeTables, kinds: KindColumn, reads: KindReads) -> None:
-        self._kinds = kinds
-        self._tables = tables
-        self._reads = reads
-        self._statement = Precompiled(_status_query(tables, kinds)) if reads.postgres else None
-
-    def read(self, connection: Connection, request: store.StatusRequest) -> store.Statuses:
-        """Return the epochs, counts and states of one snapshot."""
-        if self._statement is not None:
-            return self._read_at_once(connection, self._statement, request)
-        places, items, pairs, _ = request
-        epochs = self._reads.epochs(connection, places)
-        tallies = self._reads.tallies(connection, items)
-        states = self._reads.states(connection, pairs)
-        return store.Statuses(
-            [epochs.get(scope_of(place), 0) for place in places],
-            [*map(tallies.get, items)],
-            KindsBy({index: states[pair] for index, pair in enumerate(pairs) if pair in states}),
-        )
-
-    def _read_at_once(
-        self, connection: Connection, statement: Precompiled, request: store.StatusRequest
-    ) -> store.Statuses:
-        kinds = self._kinds
-        parameters = {
-            "shards_scope": array_literal([*map(scope_of, request.places)]),
-            "wanted_id": array_literal(request.items),
-            "given_p_item": array_literal([item for item, _ in request.pairs]),
-            "given_p_user": array_literal([user for _, user in request.pairs]),
-        }
-        (document,) = statement.one(connection, parameters)
-        epochs, counts, rows = msgspec.json.decode(document)
-        dialect = connection.dialect
-        convert = kinds.column.type.dialect_impl(dialect).result_processor(dialect, None)
-        kind_of = convert or (lambda stored: stored)  # JSON has bypassed the column's type.
-
-        def tally(numbers: list[Any]) -> Tally:
-            return Tally({kinds.key(kind_of(stored)): number for stored, number in numbers})
-
-        def kept_tally(found: list[Any]) -> Tally:
-            numbers, stored = found
-            return _at_least_columns(self._tables, tally(numbers), stored)
-
-        count = kept_tally if self._tables.kept_counts else tally
-        return store.Statuses(
-            [epoch or 0 for epoch in epochs],
-            [None if numbers is None else count(numbers) for numbers in counts],
-            kinds.by_owner((index, kind_of(stored)) for stored, index in rows),
-        )
 
 
 def likes_by_kind(tables: LikeTables) -> Select[Any]:

@@ -38,7 +38,13 @@ class Reads:
         id_columns = tables.item, tables.like_item, tables.like_user
         uses_arrays = tables.dialect.name == "postgresql" and all(map(fits_array, id_columns))
         self.postgres = postgres.PostgresBatches(tables) if uses_arrays else None
-        self.postgres_snapshots = PostgresSnapshots(tables) if uses_arrays else None
+        self.postgres_snapshots: PostgresSnapshots | None = None
+        self._status_statements: dict[bool, postgres.Precompiled] = {}
+        if uses_arrays and tables.kinds is None:
+            self.postgres_snapshots = PostgresSnapshots(tables)
+            for exact in (False, True):
+                query = _status_query(tables, exact=exact)
+                self._status_statements[exact] = postgres.Precompiled(query)
 
     def snapshot_many(
         self, connection: sa.Connection, requests: Sequence[store.SnapshotRequest]
@@ -66,6 +72,33 @@ class Reads:
             epoch = epochs.get(scope_of(shard), 0)
             snapshots.append(store.Snapshot(epoch, counts.get(item), users, has_row))
         return snapshots
+
+    def statuses(self, connection: sa.Connection, request: store.StatusRequest) -> store.Statuses:
+        """Return the epochs, counts and rows of one snapshot."""
+        places, items, pairs, limit = request
+        scopes, tables = [*map(scope_of, places)], self._tables
+        if self._status_statements:
+            parameters = {
+                "shards_scope": postgres.array_literal(scopes),
+                "wanted_id": postgres.array_literal(items),
+                "pairs_item": postgres.array_literal([item for item, _ in pairs]),
+                "pairs_member": postgres.array_literal([user for _, user in pairs]),
+                "exact_up_to": limit,
+            }
+            (document,) = self._status_statements[limit is not None].one(connection, parameters)
+            epochs, counts, positions = msgspec.json.decode(document)
+            return store.Statuses(
+                [epoch or 0 for epoch in epochs], counts, [n - 1 for n in positions]
+            )
+        stored = self.epochs(connection, places)
+        query = sa.select(tables.item, _count(tables, limit))
+        found = dict(rows_in(connection, query, tables.item, items))
+        liked = self.find_likes(connection, pairs)
+        return store.Statuses(
+            [stored.get(scope, 0) for scope in scopes],
+            [*map(found.get, items)],
+            [index for index, pair in enumerate(pairs) if pair in liked],
+        )
 
     def epochs(self, connection: sa.Connection, shards: Iterable[ShardId]) -> dict[str, int]:
         """Return the epoch of each shard that has been opened, by its scope."""
@@ -356,44 +389,6 @@ def _query(tables: LikeTables, *, with_likers: bool) -> Any:
 
 
 # -- The counts and single rows that answer cache misses.
-
-
-class StatusReads:
-    """Implements ``statuses`` of a like store on a plain connection."""
-
-    def __init__(self, tables: LikeTables, reads: Reads) -> None:
-        self._tables, self._reads = tables, reads
-        kinds = (False, True) if reads.postgres_snapshots else ()
-        self._statements = {
-            exact: postgres.Precompiled(_status_query(tables, exact=exact)) for exact in kinds
-        }
-
-    def read(self, connection: sa.Connection, request: store.StatusRequest) -> store.Statuses:
-        """Return the epochs, counts and rows of one snapshot."""
-        places, items, pairs, limit = request
-        scopes, tables = [*map(scope_of, places)], self._tables
-        if self._statements:
-            parameters = {
-                "shards_scope": postgres.array_literal(scopes),
-                "wanted_id": postgres.array_literal(items),
-                "pairs_item": postgres.array_literal([item for item, _ in pairs]),
-                "pairs_member": postgres.array_literal([user for _, user in pairs]),
-                "exact_up_to": limit,
-            }
-            (document,) = self._statements[limit is not None].one(connection, parameters)
-            epochs, counts, positions = msgspec.json.decode(document)
-            return store.Statuses(
-                [epoch or 0 for epoch in epochs], counts, [n - 1 for n in positions]
-            )
-        stored = self._reads.epochs(connection, places)
-        query = sa.select(tables.item, _count(tables, limit))
-        found = dict(rows_in(connection, query, tables.item, items))
-        liked = self._reads.find_likes(connection, pairs)
-        return store.Statuses(
-            [stored.get(scope, 0) for scope in scopes],
-            [*map(found.get, items)],
-            [index for index, pair in enumerate(pairs) if pair in liked],
-        )
 
 
 def _count(tables: LikeTables, limit: Any) -> Any:
