@@ -15,8 +15,8 @@ from fencepost._core.runners import Runner
 from fencepost.cache.arguments import DEFAULT_READ
 from fencepost.cache.engine import waiting
 from fencepost.cache.protocol import lookup, write
-from fencepost.cache.protocol.refresh import refresh
 from fencepost.integrations.sqlalchemy import invalidate_on_commit
+from support.worlds.cache import refresh_key
 
 WRITE = text("INSERT INTO note VALUES (1)")
 REMOVALS = {
@@ -160,7 +160,7 @@ def test_reader_during_the_repeat_does_not_replace_the_value(
         missed = await lookup.lookup(io, ctx, "new", DEFAULT_READ)
         seen.append(missed)
         if claims != "after":
-            await refresh(io, ctx, "new", lambda: None, DEFAULT_READ, missed)
+            await refresh_key(io, ctx, "new", lambda: None, DEFAULT_READ, missed)
         await retag(io, ctx, *arguments)
 
     monkeypatch.setattr(write, "retag", with_reader)
@@ -172,7 +172,9 @@ def test_reader_during_the_repeat_does_not_replace_the_value(
     session.commit()
     assert seen[0].state is lookup.GONE
     if claims == "after":
-        run_sync(refresh(client.port, cache._context, "new", lambda: None, DEFAULT_READ, seen[0]))
+        run_sync(
+            refresh_key(client.port, cache._context, "new", lambda: None, DEFAULT_READ, seen[0])
+        )
     assert cache.peek("new").value == (None if claims == "control" else 1)
     cache.invalidate("new")
     cache.get("new", lambda: 2)

@@ -6,12 +6,11 @@ The server's clock advances at any point, including between a request and its re
 import pytest
 
 from fencepost.cache.arguments import ReadOptions
-from fencepost.cache.protocol import refresh
 from fencepost.cache.protocol.lease import RefreshState
 from fencepost.cache.scripts import SCRIPTS
 from fencepost.testing import Scenario, expiry, explore, tick
 from support.explore import clean, found, mutate
-from support.worlds.cache import KEY, CacheWorld, make_context
+from support.worlds.cache import KEY, CacheWorld, make_context, refresh_key
 from support.worlds.views import NEVER_COMMITTED, Transaction, tag_writer
 
 
@@ -25,7 +24,7 @@ def request(world, *, tags=(), rolls_back=False):
         view.began = view.time
         value = NEVER_COMMITTED if rolls_back else await io.call(snapshot)
         read, state = ReadOptions(tags, view=view), RefreshState(view=view)
-        result = await refresh.refresh(view, world.ctx, KEY, lambda: value, read, state=state)
+        result = await refresh_key(view, world.ctx, KEY, lambda: value, read, state=state)
         return result.value, result.published
 
     return work

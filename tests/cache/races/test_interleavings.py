@@ -10,14 +10,22 @@ import pytest
 from fencepost import Client
 from fencepost.cache import Loaded
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
-from fencepost.cache.protocol import refresh, write
+from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import CacheContext
 from fencepost.cache.protocol.lookup import Lookup
 from fencepost.cache.scripts import SCRIPTS
 from fencepost.errors import OutcomeUnknown, Unavailable, WaitTimeout
 from fencepost.testing import Play, SimPort
 from support.explore import mutate
-from support.worlds.cache import KEY, Actor, make_context, packed, read_through, unpacked
+from support.worlds.cache import (
+    KEY,
+    Actor,
+    make_context,
+    packed,
+    read_through,
+    refresh_key,
+    unpacked,
+)
 
 TAGGED = ReadOptions(tags=("g",))
 LOAD = "{0}.get {0}.claim {0}.load {0}.publish"
@@ -48,7 +56,7 @@ class Stage:
 
         seen = Lookup("early", self.stored)
         background = ReadOptions(read.tags, optional=True, background=True)
-        return lambda io: refresh.refresh(io, self.ctx, KEY, load, background, seen)
+        return lambda io: refresh_key(io, self.ctx, KEY, load, background, seen)
 
     def invalidates(self, hard: bool = True, revision: int | None = None) -> Actor:
         return lambda io: write.invalidate(io, self.ctx, {KEY: revision}, hard=hard)

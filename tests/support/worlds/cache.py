@@ -14,9 +14,11 @@ from fencepost.cache import Loaded
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
 from fencepost.cache.format import Header, StoredEntry, decode, encode, revision_text
 from fencepost.cache.options import CacheOptions
-from fencepost.cache.protocol import refresh, write
-from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.lookup import GONE, STALE, Lookup, Result, lookup
+from fencepost.cache.protocol import write
+from fencepost.cache.protocol.context import CacheContext, Loader
+from fencepost.cache.protocol.lease import RefreshState
+from fencepost.cache.protocol.lookup import GONE, NOT_FOUND, STALE, Lookup, Result, lookup
+from fencepost.cache.protocol.refresh import refresh_keys
 from fencepost.cache.scripts import SCRIPTS, Published, Scripts
 from fencepost.testing import Cell, SimPort, View
 
@@ -58,6 +60,19 @@ def unpacked(raw: bytes | str | None, key: str = KEY) -> StoredEntry[Any] | None
     return None if raw is None else decode(raw, key, Codec())
 
 
+async def refresh_key(
+    io: Port,
+    ctx: CacheContext,
+    key: str,
+    load: Loader,
+    read: ReadOptions,
+    found: Lookup = NOT_FOUND,
+    state: RefreshState | None = None,
+) -> Result | None:
+    """Refresh one key. Returns None only if ``read.optional`` allowed the refresh to be skipped."""
+    return (await refresh_keys(io, ctx, {key: found}, load, read, state or RefreshState())).get(key)
+
+
 async def read_through(
     io: Port,
     ctx: CacheContext,
@@ -69,7 +84,7 @@ async def read_through(
     found = await lookup(io, ctx, key, read)
     if found.stored is not None and found.state not in (GONE, STALE):
         return found.result()
-    entry = await refresh.refresh(io, ctx, key, load, read, found)
+    entry = await refresh_key(io, ctx, key, load, read, found)
     assert entry is not None
     return entry
 
@@ -160,7 +175,7 @@ class CacheWorld:
 
         async def work(io: SimPort) -> Any:
             old = Lookup("early", unpacked(seen))
-            entry = await refresh.refresh(io, self.ctx, KEY, load, background, old)
+            entry = await refresh_key(io, self.ctx, KEY, load, background, old)
             return None if entry is None else (entry.value, entry.published)
 
         return work

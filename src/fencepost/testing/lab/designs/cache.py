@@ -13,9 +13,11 @@ from fencepost._serialization.codec import Codec
 from fencepost.cache import CacheOptions, Loaded
 from fencepost.cache.arguments import DEFAULT_READ, ReadOptions
 from fencepost.cache.format import decode
-from fencepost.cache.protocol import refresh, write
+from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import CacheContext
+from fencepost.cache.protocol.lease import RefreshState
 from fencepost.cache.protocol.lookup import EARLY, FRESH, lookup
+from fencepost.cache.protocol.refresh import refresh_keys
 from fencepost.testing.lab.designs.base import Design
 from fencepost.testing.lab.story import Check, Stage, Verdict
 from fencepost.testing.sim.play import Play
@@ -248,7 +250,9 @@ class FencepostCache(CacheDesign):
             found = await lookup(io, self.context, KEY, options)
             if found.stored is not None and found.state in (FRESH, EARLY):
                 return str(found.stored.value)
-            entry = await refresh.refresh(io, self.context, KEY, self.load, options, found)
+            state = RefreshState()
+            loaded = await refresh_keys(io, self.context, {KEY: found}, self.load, options, state)
+            entry = loaded.get(KEY)
             return "nothing" if entry is None else str(entry.value)
 
         return work
