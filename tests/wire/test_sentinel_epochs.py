@@ -7,6 +7,7 @@ import threading
 import pytest
 
 from fencepost import Unavailable
+from fencepost._core import uwsgi
 from fencepost.wire import sentinel
 from fencepost.wire.config import parse_endpoint
 from support.until import until_sync
@@ -70,7 +71,7 @@ def watched(monkeypatch):
 @pytest.fixture
 def in_turn(monkeypatch):
     """Ask as a process without threads does, which fixes the order of the answers."""
-    monkeypatch.setattr(sentinel.uwsgi, "is_loading", lambda: True)
+    monkeypatch.setattr(uwsgi, "is_loading", lambda: True)
 
 
 def test_highest_epoch_wins(watched):

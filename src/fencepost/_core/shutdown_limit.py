@@ -11,9 +11,11 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextvars import ContextVar, copy_context
+from functools import partial
 from time import monotonic
 from typing import Any, Final
 
+from fencepost._core.threads import settle
 from fencepost._libraries.asyncio import running_loop
 from fencepost.errors import OutcomeUnknown
 
@@ -110,16 +112,8 @@ class Cutoff:
         of a finished save, and the whole client would treat that server as down.
         """
         reply = Future[T]()
-
-        def run() -> None:
-            try:
-                reply.set_result(send())
-            except BaseException as error:
-                reply.set_exception(error)
-
-        thread = threading.Thread(
-            target=copy_context().run, args=(run,), name="fencepost-last-call", daemon=True
-        )
+        run = partial(copy_context().run, settle, reply, send)
+        thread = threading.Thread(target=run, name="fencepost-last-call", daemon=True)
         try:
             thread.start()
         except RuntimeError:  # No thread is available.

@@ -5,11 +5,13 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent import futures
+from functools import partial
 from typing import Final
 
 from sqlalchemy import Connection, Table, literal_column, select
 from sqlalchemy.exc import DBAPIError
 
+from fencepost._core.threads import settle
 from fencepost.sql import dialects, failures
 
 LOCK_WAIT: Final = 5.0  # Seconds.
@@ -96,13 +98,7 @@ class Waits:
         """
         self._begin(())
         done: futures.Future[object] = futures.Future()
-
-        def run() -> None:
-            try:
-                done.set_result(check())
-            except BaseException as error:
-                done.set_exception(error)
-
+        run = partial(settle, done, check)
         context = contextvars.copy_context()
         threading.Thread(target=run, name="fencepost-doctor", daemon=True, context=context).start()
         while not futures.wait([done], _PAUSE).done:

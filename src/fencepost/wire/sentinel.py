@@ -13,7 +13,7 @@ again after each subscription, because it may have missed an announcement.
 import contextlib
 import math
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from time import monotonic
@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from urllib.parse import unquote
 from weakref import ref
 
-from fencepost._core import uwsgi
+from fencepost._core import threads
 from fencepost._core.forks import after_fork
 from fencepost.errors import Denied, FencepostError, Refused, ServerError, Unavailable
 from fencepost.wire.address import Address, Discovery, pop_database
@@ -176,7 +176,8 @@ class Sentinels(Discovery):
                 answers[sentinel] = error
             arrivals.release()
 
-        unasked = [each for each in sentinels if not _start_thread(partial(ask, each))]
+        name = "fencepost-sentinel-query"
+        unasked = [each for each in sentinels if not threads.try_start(name, partial(ask, each))]
         while wait := self._time_to_wait(answers.copy(), share):
             if unasked:
                 if wait < math.inf and unasked[0] in self._failing:
@@ -310,17 +311,6 @@ class Sentinels(Discovery):
         hosts = ",".join(address.host_port for address in self.watchers)
         scheme = "rediss" if self.primary.tls else "redis"
         return f"{scheme}+sentinel://{hosts}/{self.service}/{self.primary.db}"
-
-
-def _start_thread(query: Callable[[], None]) -> bool:
-    """Run a query in a thread. Return False if this process cannot have one."""
-    if uwsgi.is_loading():
-        return False
-    try:
-        threading.Thread(target=query, name="fencepost-sentinel-query", daemon=True).start()
-    except RuntimeError:
-        return False
-    return True
 
 
 class _SwitchSubscriber(PushConnection):

@@ -23,7 +23,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from fencepost._core import sql_limits, uwsgi
+from fencepost._core import sql_limits, threads
 from fencepost._libraries.asyncio import new_task
 from fencepost._libraries.sqlalchemy import events
 from fencepost.sql.connections.watchdog import Wait
@@ -34,6 +34,7 @@ TIMEOUT = 25
 """The seconds for connecting. A suspended database needs some of them to resume."""
 GRACE = 2.0
 """The seconds in which a host must accept a TCP connection after the caller's limit."""
+_start_thread: Final = partial(threads.try_start, "fencepost-sql-connect")
 _POLL: Final = 0.1
 
 _ON_CONNECTION: Final = ("do_ping", "do_commit", "do_rollback", "set_isolation_level")
@@ -77,14 +78,7 @@ def connect(
 ) -> Any:
     """Return a sync driver's connection. Raise ``error`` after ``timeout`` or the caller's limit."""
     attempt: concurrent.futures.Future[Any] = concurrent.futures.Future()
-    context = contextvars.copy_context()
-
-    def run() -> None:
-        try:
-            attempt.set_result(context.run(open_connection))
-        except BaseException as failure:
-            attempt.set_exception(failure)
-
+    run = partial(threads.settle, attempt, partial(contextvars.copy_context().run, open_connection))
     is_limited = timeout < math.inf or sql_limits.current() is not None
     if not is_limited or _sockets_belong_to_one_thread() or not _start_thread(run):
         return open_connection()
@@ -128,16 +122,6 @@ def _sockets_belong_to_one_thread() -> bool:
     if monkey is None:
         return False
     return bool(monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"))
-
-
-def _start_thread(run: Callable[[], None]) -> bool:
-    if uwsgi.is_loading():
-        return False
-    try:
-        threading.Thread(target=run, name="fencepost-sql-connect", daemon=True).start()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _polls(
