@@ -309,3 +309,9 @@ def check_deferred_constraints(connection: sa.Connection) -> None:
     """Check the transaction's deferred constraints now instead of at COMMIT."""
     if connection.dialect.name == "postgresql":
         connection.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")
+
+
+def quoted_name(connection: sa.Connection, item: sa.Table | sa.Sequence) -> str:
+    """Return the quoted name of a table or sequence, with its schema on this connection."""
+    parts = (connection.schema_for_object(item), item.name)
+    return ".".join(connection.dialect.identifier_preparer.quote(part) for part in parts if part)

@@ -24,7 +24,7 @@ from fencepost.jobs.protocol import ms
 from fencepost.jobs.task import Message, Task, Timing
 from fencepost.sql import guards
 from fencepost.sql.connections import engines
-from fencepost.sql.dialects import is_mysql
+from fencepost.sql.dialects import is_mysql, quoted_name
 from fencepost.sql.failures import is_locked
 from fencepost.sql.transactions import autocommit, autocommit_async, transact, transact_async
 
@@ -84,7 +84,7 @@ def _change_on_sqlite(connection: sa.Connection, matches: _Filter, change: _Chan
 def _change_on_postgres(connection: sa.Connection, matches: _Filter, change: _Change) -> set[int]:
     may_lock = connection.scalar(
         sa.select(
-            sa.func.has_table_privilege(_table_name(connection), "UPDATE"),
+            sa.func.has_table_privilege(quoted_name(connection, outbox), "UPDATE"),
             sa.func.set_config("lock_timeout", f"{_LOCK_WAIT_MS}ms", True),
         )
     )
@@ -103,7 +103,7 @@ def _change_on_mysql(connection: sa.Connection, matches: _Filter, change: _Chang
     if numbers:
         # With IN, the optimizer scans a small table, and waits for every uncommitted row in it.
         listed = " UNION ALL ".join(f"SELECT {number:d} AS number" for number in numbers)
-        table = _table_name(connection)
+        table = quoted_name(connection, outbox)
         joined = (
             f"({listed}) AS listed STRAIGHT_JOIN {table} "
             f"FORCE INDEX (PRIMARY) ON {table}.number = listed.number"
@@ -111,11 +111,6 @@ def _change_on_mysql(connection: sa.Connection, matches: _Filter, change: _Chang
         mark = f"UPDATE {joined} SET task = CONCAT('{DELIVERED}', LEFT(task, 200))"  # noqa: S608
         connection.exec_driver_sql(mark if change is _MARK else f"DELETE {table} FROM {joined}")
     return numbers
-
-
-def _table_name(connection: sa.Connection) -> str:
-    parts = (connection.schema_for_object(outbox), outbox.name)
-    return ".".join(connection.dialect.identifier_preparer.quote(part) for part in parts if part)
 
 
 def _read(
