@@ -160,7 +160,7 @@ class QueueModel(RuleBasedStateMachine):
     @rule(id=JOBS, minutes=st.integers(0, 3))
     def move(self, id: str, minutes: int) -> None:
         call = protocol.move(self.driver.io, self.driver.queue, id, f"+{minutes * MINUTE}")
-        moved = isinstance(run_sync(call), protocol.Moved)
+        moved = run_sync(call)
         job = self.jobs.get(id)
         assert moved == (job is not None and job.state == "waits")
         if moved and job is not None:

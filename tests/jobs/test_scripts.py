@@ -509,15 +509,17 @@ def test_cancel_and_move_in_each_state(driver: QueueDriver) -> None:
     assert driver.state("1") == "cancelled"
     assert cancel("1") == "gone"
     assert driver.client.command("EXISTS", driver.keys.unique) == 0
-    assert move("2", "+0").due_ms
+    assert move("2", "+0")
     assert driver.state("2") == "ready"
     assert move("3", "+60000")
     assert driver.state("3") == "due"
     identity = WorkerIdentity(A)
     [claim] = driver.take(identity)
     assert claim.id == "2"
-    assert move("2", "+1").running
-    assert not move("1", "+1").running
+    for job, code in (("2", b"RUNNING"), ("1", b"GONE")):
+        assert not move(job, "+1")
+        script, keys = driver.queue.scripts.move, driver.keys.enqueue
+        assert driver.client.command("EVAL", script.plain, len(keys), *keys, job, "+1", 1) == [code]
     assert cancel("2") == "running"
     assert cancel("2", running=True) == "stopped"
     held = [(claim.id, claim.epoch, 20.0)]

@@ -14,7 +14,7 @@ from fencepost.jobs import JobStatus, history, protocol
 from fencepost.jobs.encoding.record import Body, Metadata, record_digest, unpack_for_display
 from fencepost.jobs.inspect import Failure, job_version, last_error
 from fencepost.jobs.protocol import QueueContext, server_time_ms
-from fencepost.jobs.scripts import SNOOZED, Counts, Moved, parse_counts
+from fencepost.jobs.scripts import SNOOZED, Counts, parse_counts
 from fencepost.jobs.selection import own_call
 from fencepost.jobs.task import stored_id
 from fencepost.operations.queues import QueueReport, queue_context
@@ -122,7 +122,7 @@ async def make_ready(
     if status.state == "ready" and not restarts:
         return "ready"
     when = str(due_ms) if overdue and not restarts else "+0"
-    if not isinstance(await protocol.move(io, queue, stored_id(id), when), Moved):
+    if not await protocol.move(io, queue, stored_id(id), when):
         return "not waiting"
     return "restarted" if restarts else "ready"
 

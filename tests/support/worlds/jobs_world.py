@@ -16,7 +16,6 @@ from fencepost.jobs.scripts import (
     CancelResult,
     Claim,
     EnqueueResult,
-    Moved,
     PollResult,
     Scripts,
     parse_counts,
@@ -222,9 +221,9 @@ class JobsWorld:
         )
 
     def _on_move(self, name: str, call: Any, reply: Any) -> None:
-        if isinstance(reply, Moved):
+        if isinstance(reply, int):
             due = dict(self.trace.state.due)
-            self._update(due=tuple({**due, str(call.args[0]): reply.due_ms}.items()))
+            self._update(due=tuple({**due, str(call.args[0]): reply}.items()))
 
     # -- actors
 
@@ -343,7 +342,7 @@ class JobsWorld:
 
     def moves(self, job: str, when: str) -> Actor:
         async def actor(io: SimPort) -> Any:
-            return isinstance(await protocol.move(io, self.queue, job, when), Moved)
+            return await protocol.move(io, self.queue, job, when)
 
         return actor
 
