@@ -52,9 +52,7 @@ async def read_page(
     validate.choice("state", state, inspect.STATES)
     validate.integer("first", first)
     validate.integer("limit", limit)
-    found = await select_jobs(
-        queue.client.port, queue.context, state, selection, limit, first, queue.bookmarks
-    )
+    found = await select_jobs(queue, state, selection, limit, first)
     return [_queued_job(job, body, state) for job, body, _ in found]
 
 

@@ -8,12 +8,13 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from fencepost._core import commands
 from fencepost._core.keys import unescape
 from fencepost._core.port import Port
 from fencepost.jobs import inspect
+from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.encoding.record import record_digest, unpack_for_display
 from fencepost.jobs.inspect import FoundJob, StoredJob
 from fencepost.jobs.limits import PARKED
@@ -201,22 +202,16 @@ class _Bookmark(NamedTuple):
 
 
 async def select_jobs(
-    io: Port,
-    queue: QueueContext,
-    state: str,
-    selection: Selection,
-    limit: int,
-    offset: int,
-    bookmarks: dict[object, Any] | None = None,
+    binding: QueueBinding, state: str, selection: Selection, limit: int, offset: int
 ) -> list[FoundJob]:
     """Return one page of the selected jobs in a state. Without a filter, only that page is read.
 
-    With the same ``bookmarks``, the next page starts where this one ended, unless jobs have moved.
+    With the same ``binding``, the next page starts where this one ended, unless jobs have moved.
     """
+    io, queue, bookmarks = binding.client.port, binding.context, binding.bookmarks
     if not selection:
         return await inspect.list_with_bodies(io, queue, state, limit, offset)
     search = Search(io, queue, [state], selection)
-    bookmarks = {} if bookmarks is None else bookmarks
     mark = bookmarks.pop((state, selection, offset), None)
     if mark and io.now() < mark.until and await search.position(mark.cursor) == mark.position:
         found, (examined, cursor) = await replace(search, after=mark.cursor).find(limit)
