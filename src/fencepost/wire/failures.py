@@ -3,8 +3,7 @@
 import ssl
 from typing import Final
 
-from fencepost._core.services import closed_error
-from fencepost.errors import ClientClosed, Denied, OutcomeUnknown, Unavailable
+from fencepost.errors import Denied, OutcomeUnknown, Unavailable
 
 _STRICT_CHECKS: Final = range(78, 95)  # OpenSSL's X509_V_ERR codes for a malformed certificate.
 
@@ -61,8 +60,3 @@ def no_connection(timeout: float, last_error: str) -> Unavailable:
         duration = f" (tried for {timeout:g} s)"
         return Unavailable(last_error.removesuffix(duration) + duration)
     return Unavailable(f"no connection to the server within {timeout:g} s. Nothing was sent")
-
-
-def closed() -> ClientClosed:
-    """Return the error for a call on a closed client."""
-    return closed_error()

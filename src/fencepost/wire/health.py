@@ -33,11 +33,10 @@ from fencepost._core.group_commit import GroupCommit
 from fencepost._core.outage import Fallback, fallback_of
 from fencepost._core.port import Port
 from fencepost._core.script import Call
-from fencepost._core.services import Service, Stage
+from fencepost._core.services import Service, Stage, closed_error
 from fencepost._core.sync import SyncPort
 from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
-from fencepost.wire import failures
 from fencepost.wire.address import Endpoint, endpoint_for_key, one_key_per_primary
 from fencepost.wire.options import WireOptions
 from fencepost.wire.owed import CallInterrupted, Entries, Owed
@@ -298,7 +297,7 @@ class Health(Service, forks.PerProcess):
         """
         client = self._client()
         if client is None or client.closed:
-            raise failures.closed()
+            raise closed_error()
         servers = frozenset(self._server_of(str(key)) for call in calls for key in call.keys[:1])
         within = min(within, client._wire_options.timeout)
         new = GroupCommit(partial(self._send_pipeline, client, within), _MAX_CALLERS)
@@ -324,7 +323,7 @@ class Health(Service, forks.PerProcess):
             Unavailable: A call has already waited for a server in vain.
         """
         if (client := self._client()) is None:
-            raise failures.closed()
+            raise closed_error()
         for outage in self.outages.copy().values():
             if outage.confirmed:
                 raise outage.rejection()

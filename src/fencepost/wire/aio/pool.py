@@ -14,13 +14,14 @@ from time import monotonic
 from typing import Any, Final
 
 from fencepost._core import forks
+from fencepost._core.services import closed_error
 from fencepost._libraries.asyncio import new_task
 from fencepost.errors import OutcomeUnknown, Overloaded, Unavailable
 from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.address import Address, Endpoint
 from fencepost.wire.aio.connection import AsyncConnection, open_connection
-from fencepost.wire.failures import closed, handshake_failed, lost, no_connection
+from fencepost.wire.failures import handshake_failed, lost, no_connection
 from fencepost.wire.handshake import OnChecked
 from fencepost.wire.options import WireOptions
 from fencepost.wire.retry import ConnectBackoff
@@ -140,7 +141,7 @@ class AsyncPool:
             self._connecting.cancel()
         while self._waiters:
             if not (waiter := self._waiters.popleft()).done():
-                waiter.set_exception(closed())
+                waiter.set_exception(closed_error())
         for connection in self._connections():
             connection.abort(resp.CLOSED_BY_CLIENT)
 
@@ -201,7 +202,7 @@ class AsyncPool:
     async def _ensure_connected(self, deadline: float) -> AsyncConnection:
         """Return the connection. Concurrent callers share one attempt to open it."""
         if self._closed:
-            raise closed()
+            raise closed_error()
         if self.connection is not None and self.connection.alive():
             return self.connection
         task = self._connecting
@@ -214,7 +215,7 @@ class AsyncPool:
         if not task.done():
             raise no_connection(self._options.timeout, self.backoff.last_error)
         if task.cancelled():
-            raise closed()
+            raise closed_error()
         if isinstance(error := task.exception(), Unavailable):
             raise type(error)(str(error)) from error  # Each caller needs its own traceback.
         return task.result()

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from fencepost._core.aio import clock
 from fencepost._core.script import Call
+from fencepost._core.services import closed_error
 from fencepost._libraries.asyncio import new_task
 from fencepost.errors import ClientClosed, FencepostError, OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
@@ -22,7 +23,7 @@ from fencepost.wire.address import Address, Endpoint, discovered_primary, is_rea
 from fencepost.wire.aio.connection import AsyncConnection
 from fencepost.wire.aio.pool import AsyncPool, ignore_result
 from fencepost.wire.base import BaseServer
-from fencepost.wire.failures import closed, lost
+from fencepost.wire.failures import lost
 from fencepost.wire.health import Health
 from fencepost.wire.options import WireOptions
 from fencepost.wire.resp import ASKING, BULK_BYTES
@@ -120,14 +121,14 @@ class AsyncServer(BaseServer, AsyncTransport):
         if is_ready(self.endpoint) or (task is not None and task.done()):
             return False
         if self._closed:
-            raise closed()
+            raise closed_error()
         self.admit(call)
         if task is None:
             task = self._starting = new_task(asyncio.to_thread(self.endpoint))
             task.add_done_callback(ignore_result)
         await asyncio.wait((task,))
         if task.cancelled():
-            raise closed()
+            raise closed_error()
         if (error := task.exception()) is not None:
             if self._starting is task:
                 self._starting = None  # The next call tries again.

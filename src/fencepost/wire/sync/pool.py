@@ -18,11 +18,12 @@ from typing import Any, Final
 
 from fencepost._core import forks
 from fencepost._core.aio import clock
+from fencepost._core.services import closed_error
 from fencepost.errors import ClientClosed, OutcomeUnknown, Overloaded, Unavailable
 from fencepost.observe import Connected, Disconnected, Hook
 from fencepost.wire import resp
 from fencepost.wire.address import Endpoint, resolve
-from fencepost.wire.failures import closed, no_connection
+from fencepost.wire.failures import no_connection
 from fencepost.wire.handshake import OnChecked
 from fencepost.wire.options import WireOptions
 from fencepost.wire.retry import ConnectBackoff
@@ -332,7 +333,7 @@ class Pool:
             reconnect, self._lost_one = self._lost_one, False
         if self._closed:
             self.release(connection)
-            raise closed()
+            raise closed_error()
         if self._hook.listener is not None:
             self._hook.listener(
                 Connected(connection.server, info.identity, info.protocol, reconnect)
@@ -361,7 +362,7 @@ class Pool:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise closed()
+            raise closed_error()
 
     def _free_slot(self) -> None:
         with self._lock:
