@@ -68,14 +68,28 @@ def test_text_ends_a_transaction_without_autocommit(statement):
 
 
 @on_every_database
-def test_ddl_ends_a_transaction_without_autocommit_only_in_mysql():
+@pytest.mark.parametrize("is_temporary", [False, True], ids=["control", "temporary"])
+def test_only_mysql_commits_at_ddl_without_autocommit(is_temporary):
     transaction.set_autocommit(False)
-    insert()
+    execute("INSERT INTO nodes VALUES (1, NULL) RETURNING id")  # PyMySQL's flag misses this write.
     sent = []
     of_connection(connection).after_commit(lambda: sent.append(1))
-    execute("DROP TABLE IF EXISTS absent")
+    execute(
+        "CREATE TEMPORARY TABLE notes (id INT)" if is_temporary else "DROP TABLE IF EXISTS notes"
+    )
     transaction.rollback()
-    assert sent == rows() == ([1] if connection.vendor == "mysql" else [])
+    assert sent == rows() == ([1] if connection.vendor == "mysql" and not is_temporary else [])
+
+
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+@pytest.mark.parametrize("begun_by", ["set_autocommit", "BEGIN"])
+def test_end_of_a_block_in_mariadb_is_no_commit(begun_by):
+    execute("BEGIN") if begun_by == "BEGIN" else transaction.set_autocommit(False)
+    insert()
+    record = of_connection(connection)
+    execute("BEGIN NOT ATOMIC UPDATE nodes SET parent = 1; END")
+    transaction.rollback()
+    assert (record.state, rows()) == (State.ROLLED_BACK, [])
 
 
 @on_postgres
