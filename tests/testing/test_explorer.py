@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
@@ -147,6 +148,13 @@ def test_a_star_runs_an_actor_to_its_end(scratch: ScratchServer) -> None:
         == "w.set w.invalidate a.claim a.get a.publish x.expire(value) b.claim"
     )
     assert again.view.value("{k}:lease") == "b.1"
+
+
+def test_results_with_a_crashed_actor_can_be_pickled(scratch: ScratchServer) -> None:
+    scenario = replace(EXAMPLES["cache_aside"](), crashes=frozenset("a"))
+    results = dict(replay(scenario, "a.crash", server=scratch).view.results)
+    assert repr(results["a"]) == "died"
+    assert pickle.loads(pickle.dumps(results)) == results
 
 
 # Search limits

@@ -20,7 +20,7 @@ from fencepost.testing.sim.world import Move, frozen
 LOST: Final = OutcomeUnknown("injected fault: the reply was lost")
 CUT: Final = Unavailable("injected fault: the request was not sent")
 OTHER_SERVER: Final = OtherServer("the server's identity has changed; the request was not sent")
-CRASHED: Final = sentinel("died")
+CRASHED: Final = sentinel("CRASHED", repr="died")
 """The result of an actor that crashed."""
 
 
