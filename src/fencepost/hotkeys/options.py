@@ -75,7 +75,7 @@ class HotKeysOptions:
 
     def shown(self, label: str, key: str) -> str:
         """Return the name under which ``key`` of the cache ``label`` is reported."""
-        encodable = not _SURROGATE.search(key)
+        encodable = key.isascii() or not _SURROGATE.search(key)
         if self.names == "plain" and len(key) <= _MAX_NAME and encodable:
             return f"{label}:{key}"
         digest = hashlib.blake2b(
