@@ -85,6 +85,44 @@ async def test_failed_refresh_does_not_extend_the_deadline(
 
 
 @both_apis
+@pytest.mark.parametrize("verb", ["get", "get_many"])
+@pytest.mark.parametrize(
+    ("seconds", "options", "pause"),
+    [(2, {}, 40), (15, {}, 60), (0, {}, 1), (2, {"soft_limit": 30}, 1)],
+    ids=["slow", "very slow", "control: quick", "control: soft_limit"],
+)
+async def test_readers_rarely_wait_for_a_source_that_times_out(
+    make, monkeypatch, verb, seconds, options, pause
+):
+    api, calls = make(stale=600, **options), []
+    now = api.client.port.now()
+    monkeypatch.setattr(api.client.port, "now", lambda: now)
+
+    def load(*keys):
+        nonlocal now
+        calls.append(keys)
+        now += seconds
+        raise TimeoutError
+
+    async def calls_after_read():
+        if verb == "get":
+            assert await api.get("k", load) == "old"
+        else:
+            assert await api.get_many(["k"], load) == {"k": "old"}
+        return len(calls)
+
+    await api.set("k", "old")
+    await api.invalidate("k", hard=False)
+    assert await calls_after_read() == 1
+    now += pause - 0.5
+    assert await calls_after_read() == 1
+    now += 1
+    assert await calls_after_read() == 2
+    await api.invalidate("k", hard=False)  # The application asks for a new value.
+    assert await calls_after_read() == 3
+
+
+@both_apis
 async def test_background_refresh_failure_is_logged_once(
     make: Make, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
