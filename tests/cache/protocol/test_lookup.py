@@ -88,13 +88,19 @@ async def test_failed_refresh_does_not_extend_the_deadline(
 @pytest.mark.parametrize("verb", ["get", "get_many"])
 @pytest.mark.parametrize(
     ("seconds", "options", "pause"),
-    [(2, {}, 40), (15, {}, 60), (0, {}, 1), (2, {"soft_limit": 30}, 1)],
-    ids=["slow", "very slow", "control: quick", "control: soft_limit"],
+    [
+        pytest.param(2, {}, 40, id="slow"),
+        pytest.param(15, {}, 60, id="very slow"),
+        pytest.param(2, {"stale": 20}, 10, id="soon gone"),
+        pytest.param(2, {"soft_limit": 1}, 40, id="over soft_limit"),
+        pytest.param(2, {"soft_limit": 30}, 1, id="control: within soft_limit"),
+        pytest.param(0, {}, 1, id="control: quick"),
+    ],
 )
 async def test_readers_rarely_wait_for_a_source_that_times_out(
     make, monkeypatch, verb, seconds, options, pause
 ):
-    api, calls = make(stale=600, **options), []
+    api, calls = make(**{"stale": 600} | options), []
     now = api.client.port.now()
     monkeypatch.setattr(api.client.port, "now", lambda: now)
 
@@ -118,7 +124,7 @@ async def test_readers_rarely_wait_for_a_source_that_times_out(
     assert await calls_after_read() == 1
     now += 1
     assert await calls_after_read() == 2
-    await api.invalidate("k", hard=False)  # The application asks for a new value.
+    await api.invalidate("k", hard=False)  # The pause applies only to the version that has failed.
     assert await calls_after_read() == 3
 
 
