@@ -6,18 +6,8 @@ from dataclasses import dataclass, replace
 from typing import Final, NoReturn
 
 from fencepost._context import ClientContext
-from fencepost._core import commands
+from fencepost._core import commands, keys
 from fencepost._core.iterables import batches
-from fencepost._core.keys import (
-    CacheShard,
-    LikeShard,
-    cache_prefix,
-    cache_shard,
-    escape,
-    like_shard,
-    shard_number,
-    unescape,
-)
 from fencepost._core.port import Port
 from fencepost._core.script import load_script
 from fencepost._core.text import reaction_change
@@ -98,31 +88,31 @@ def journal_shards(discovery: Discovery) -> dict[tuple[str, str], list[int]]:
 async def read_write_behind(client: ClientContext, name: str) -> JournalRow:
     """Add up the backlog of one write-behind cache, or raise ``Refused`` if it does not exist."""
     numbers = [shard.shard_id.shard for shard in await write_shards(client, name)]
-    return await read_journal(client, "cache", escape(name), numbers)
+    return await read_journal(client, "cache", keys.escape(name), numbers)
 
 
 async def read_journal(
     client: ClientContext, kind: str, stored: str, numbers: list[int]
 ) -> JournalRow:
     """Add up the backlog of the given shards."""
-    io, name = client.port, unescape(stored)
-    shards: list[LikeShard] | list[CacheShard]
+    io, name = client.port, keys.unescape(stored)
+    shards: list[keys.LikeShard] | list[keys.CacheShard]
     usage = None
     if kind == "likes":
-        usage = await read_usage(io, like_shard(client.namespace, name, 0))
-        shards = [like_shard(client.namespace, name, n) for n in numbers]
+        usage = await read_usage(io, keys.like_shard(client.namespace, name, 0))
+        shards = [keys.like_shard(client.namespace, name, n) for n in numbers]
         dead_letters = len(await read_likes(client, name, numbers))
     else:
-        shards = [cache_shard(cache_prefix(client.namespace, name), n) for n in numbers]
+        shards = [keys.cache_shard(keys.cache_prefix(client.namespace, name), n) for n in numbers]
         dead_letters = sum(
-            await io.all([commands.read("HLEN", keys.dead_letters) for keys in shards])
+            await io.all([commands.read("HLEN", shard.dead_letters) for shard in shards])
         )
-    sizes = await io.all([commands.read("ZCARD", keys.due) for keys in shards])
+    sizes = await io.all([commands.read("ZCARD", shard.due) for shard in shards])
     row = JournalRow(kind, name, sum(sizes), 0.0, dead_letters, "", tuple(numbers), usage)
     if not row.pending:
         return row
-    lag = await _greatest_age(io, [keys.since for keys in shards])
-    overdue = await _overdue(io, [keys.due for keys in shards], lag)
+    lag = await _greatest_age(io, [shard.since for shard in shards])
+    overdue = await _overdue(io, [shard.due for shard in shards], lag)
     return replace(row, lag=lag, overdue=overdue, failure=await read_failure(io, shards))
 
 
@@ -163,7 +153,7 @@ async def read_likes(client: ClientContext, name: str, numbers: Sequence[int]) -
     """Return the dead letters in the given shards of a like cache, newest first."""
     marks = []
     for number in numbers:
-        marks += await read_marks(client.port, like_shard(client.namespace, name, number))
+        marks += await read_marks(client.port, keys.like_shard(client.namespace, name, number))
     return sorted(marks, key=lambda mark: (-mark.at, mark))
 
 
@@ -193,12 +183,12 @@ async def change_writes(
     client: ClientContext,
     name: str,
     action: Action,
-    keys: Sequence[str] | None,
+    only: Sequence[str] | None,
     remember: float = DEFAULT_REMEMBER,
 ) -> int:
-    """Replay or discard the dead letters of some keys, or all for None. Return their number."""
+    """Replay or discard the dead letters of the keys in ``only``, or all for None. Return their number."""
     io, shards = client.port, await write_shards(client, name, remember)
-    selected = await dead_letters.all_keys(io, shards) if keys is None else [*map(cache_key, keys)]
+    selected = await dead_letters.all_keys(io, shards) if only is None else [*map(cache_key, only)]
     operation = dead_letters.replay if action == "replay" else dead_letters.discard
     return await operation(io, shards, selected)
 
@@ -208,7 +198,7 @@ async def discard_writes(client: ClientContext, name: str, letters: Sequence[Rej
     shards = await write_shards(client, name)
     calls = [
         _DISCARD(
-            [shards[shard_number(letter.key, len(shards))].keys.dead_letters],
+            [shards[keys.shard_number(letter.key, len(shards))].keys.dead_letters],
             [letter.key, "{}.{}".format(*divmod(letter.version, 1 << 32))],
         )
         for letter in letters
@@ -226,7 +216,7 @@ async def write_shards(
     return [
         JournalShard(
             ctx,
-            cache_shard(ctx.prefix, number),
+            keys.cache_shard(ctx.prefix, number),
             ShardId(ctx.prefix[1:-1], number, count),
             NoGate(),
             _cannot_save,

@@ -169,11 +169,7 @@ class _Waiting:
             self._transaction.after_end(self._end)
 
     def spare(
-        self,
-        cache: Removals[Any],
-        tokens: Mapping[str, str],
-        has_written: bool,
-        caller: int | None,
+        self, cache: Removals[Any], tokens: Mapping[str, str], has_written: bool, caller: int | None
     ) -> None:
         """Keep the values of a ``caller`` that has invalidated. None is the transaction's user."""
         if (own := self._by_cache.get(cache)) is None:
