@@ -28,20 +28,20 @@ _CURSOR: Final = re.compile(r"([0-9]{1,16})_(-?[0-9]{1,16})_(?=.{1,18}$)(0{1,2})
 
 # -- The board's order.
 #
-# Activities under way come first, by their end. Upcoming ones follow, soonest first, and then past
+# Ongoing activities come first, by their end. Upcoming ones follow, soonest first, and then past
 # ones, most recent first.
 #
 # A cursor is three numbers, with times in microseconds. Zeros before the last one mark its ``Order``.
-# The text is ``NOW_START_0ID``, or ``NOW_(NOW+ID)_00END`` among the activities under way.
+# The text is ``NOW_START_0ID``, or ``NOW_(NOW+ID)_00END`` among the ongoing activities.
 
 
 class Order(StrEnum):
     """How the list continues from a cursor."""
 
     BY_END = "00"
-    """The page begins among the activities under way."""
+    """The page begins among the ongoing activities."""
     BY_START = "0"
-    """Earlier pages have shown the activities under way."""
+    """Earlier pages have shown the ongoing activities."""
 
 
 @dataclass(frozen=True)
