@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import threading
+import time
 import types
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
@@ -244,3 +245,24 @@ async def test_async_call_and_write_find_their_tenant(server_url, namespace, in_
             assert [await request(each, name) for each in "abab"] == [*"abab"]
             await request("a", lambda: cache.set(name.key(), "written"))
             assert [await request(each, name) for each in "ba"] == ["b", "written"]
+
+
+@pytest.mark.anyio
+async def test_ttl_of_a_write_starts_after_its_wait_for_the_tenant(server_url, namespace):
+    def slow_key(key, *_):
+        time.sleep(0.2)
+        found.append(time.time())
+        return key
+
+    found = []
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("pages", ttl=60, jitter=0)
+
+        @cache.cached()
+        async def name() -> str:
+            return "loaded"
+
+        with with_tenants(slow_key):
+            await cache.set(name.key(), "written")
+        entry = await cache.peek(name.key())
+        assert entry.fresh_until - 60 > found[-1] - 0.1
