@@ -183,6 +183,11 @@ def test_mysql_connector_gets_no_query(client, mariadb_url, level):
         ("ROLLBACK TO SAVEPOINT a", None),
         ("BEGIN NOT ATOMIC SELECT 1", None),
         ("CREATE TRIGGER t AFTER INSERT ON lamp BEGIN SELECT 1; END", None),
+        ("BEGIN; CREATE TRIGGER t INSERT ON lamp BEGIN SELECT 1; END", (State.OPEN, True)),
+        ("CREATE TRIGGER t INSERT ON lamp BEGIN SELECT 1; END; COMMIT", (State.COMMITTED, False)),
+        ("CREATE TABLE notes (id INT); COMMIT;", (State.COMMITTED, False)),
+        ("BEGIN; INSERT INTO t VALUES (1) ON CONFLICT DO NOTHING; END", (State.COMMITTED, False)),
+        ("DROP FUNCTION f; CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT 1; END", None),
         ("DO $$ BEGIN PERFORM 1; END; $$", None),
     ],
 )

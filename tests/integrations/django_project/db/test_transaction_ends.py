@@ -68,26 +68,46 @@ def test_text_ends_a_transaction_without_autocommit(statement):
 
 
 @on_every_database
-@pytest.mark.parametrize("is_temporary", [False, True], ids=["control", "temporary"])
-def test_only_mysql_commits_at_ddl_without_autocommit(is_temporary):
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "DROP TABLE IF EXISTS notes",
+        "/* Step 2. */ DROP TABLE IF EXISTS notes",
+        "-- Step 2.\nDROP TABLE IF EXISTS notes",
+        "CREATE TABLE IF NOT EXISTS others (temporary INT)",
+        "CREATE TEMPORARY TABLE notes (id INT)",
+    ],
+)
+def test_only_mysql_commits_at_ddl_without_autocommit(statement):
     transaction.set_autocommit(False)
     execute("INSERT INTO nodes VALUES (1, NULL) RETURNING id")  # PyMySQL's flag misses this write.
     sent = []
     of_connection(connection).after_commit(lambda: sent.append(1))
-    execute(
-        "CREATE TEMPORARY TABLE notes (id INT)" if is_temporary else "DROP TABLE IF EXISTS notes"
-    )
+    execute(statement)
     transaction.rollback()
-    assert sent == rows() == ([1] if connection.vendor == "mysql" and not is_temporary else [])
+    commits = connection.vendor == "mysql" and "TEMPORARY TABLE" not in statement
+    assert sent == rows() == ([1] if commits else [])
 
 
 @pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
 @pytest.mark.parametrize("begun_by", ["set_autocommit", "BEGIN"])
-def test_end_of_a_block_in_mariadb_is_no_commit(begun_by):
+@pytest.mark.parametrize(
+    "block",
+    [
+        "BEGIN NOT ATOMIC UPDATE nodes SET parent = 1; END",
+        "BEGIN\nNOT ATOMIC UPDATE nodes SET parent = 1; END",
+        "IF 0 THEN UPDATE nodes SET parent = 1; COMMIT; END IF",
+        "IF 0 THEN UPDATE nodes SET parent = 1; ROLLBACK; END IF",
+        "IF 1 THEN BEGIN UPDATE nodes SET parent = 1; END; END IF",
+        "WHILE 0 DO UPDATE nodes SET parent = 1; COMMIT; END WHILE",
+    ],
+)
+def test_block_in_mariadb_does_not_end_the_transaction(begun_by, block):
     execute("BEGIN") if begun_by == "BEGIN" else transaction.set_autocommit(False)
     insert()
     record = of_connection(connection)
-    execute("BEGIN NOT ATOMIC UPDATE nodes SET parent = 1; END")
+    execute(block)
+    assert record.is_open
     transaction.rollback()
     assert (record.state, rows()) == (State.ROLLED_BACK, [])
 
