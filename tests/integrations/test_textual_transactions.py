@@ -179,6 +179,7 @@ def test_mysql_connector_gets_no_query(client, mariadb_url, level):
         ("start transaction read write", (State.OPEN, True)),
         ("/* import */ BEGIN IMMEDIATE; UPDATE lamp SET name = ';COMMIT'", (State.OPEN, True)),
         ("UPDATE lamp SET price = 1; COMMIT", (State.COMMITTED, False)),
+        ("COMMIT; BEGIN; DELETE FROM lamp; ROLLBACK", (State.COMMITTED, False)),
         ("ROLLBACK AND CHAIN", (State.ROLLED_BACK, True)),
         ("ROLLBACK TO SAVEPOINT a", None),
         ("BEGIN NOT ATOMIC SELECT 1", None),

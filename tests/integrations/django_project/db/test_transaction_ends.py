@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 from django.db import Error, IntegrityError, connection, transaction
+from pymysql.constants import CLIENT
 
 from fencepost._transactions import State
 from fencepost._transactions.django import of_connection
@@ -76,6 +77,7 @@ def test_text_ends_a_transaction_without_autocommit(statement):
         "-- Step 2.\nDROP TABLE IF EXISTS notes",
         "CREATE TABLE IF NOT EXISTS others (temporary INT)",
         "CREATE TEMPORARY TABLE notes (id INT)",
+        "CREATE /* A work table. */ TEMPORARY TABLE notes (id INT)",
     ],
 )
 def test_only_mysql_commits_at_ddl_without_autocommit(statement):
@@ -87,6 +89,19 @@ def test_only_mysql_commits_at_ddl_without_autocommit(statement):
     transaction.rollback()
     commits = connection.vendor == "mysql" and "TEMPORARY TABLE" not in statement
     assert sent == rows() == ([1] if commits else [])
+
+
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+@pytest.mark.parametrize("commit", ["COMMIT", "DROP TABLE IF EXISTS notes"])
+def test_write_after_the_commit_of_a_script_stays_uncommitted(cache, monkeypatch, commit):
+    connection.close()
+    flags = CLIENT.FOUND_ROWS | CLIENT.MULTI_STATEMENTS
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "client_flag", flags)
+    transaction.set_autocommit(False)
+    execute(f"{commit}; INSERT INTO nodes VALUES (1, NULL);")
+    assert cache.get_or_set("rows", rows) == [1]
+    transaction.rollback()
+    assert cache.get_or_set("rows", rows) == []
 
 
 @pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
