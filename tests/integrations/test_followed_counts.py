@@ -64,6 +64,20 @@ def test_count_that_the_transaction_writes_is_not_moved_again(site, client):
     assert counts(site, likes) == [501, 501]
 
 
+@on_sqlite
+def test_moving_a_count_updates_no_other_item(site, client):
+    likes = attach(client, site)
+    with Session(site.engine) as session, session.begin():
+        session.execute(sa.text("CREATE TABLE updated (id INT)"))
+        record = "BEGIN INSERT INTO updated VALUES (NEW.id); END"
+        session.execute(sa.text(f"CREATE TRIGGER record AFTER UPDATE ON posts {record}"))
+    with Session(site.engine) as session, session.begin():
+        session.execute(unlike(site, 1).filter_by(post_id=1))
+    assert counts(site, likes) == [501, 502]
+    with site.engine.connect() as connection:
+        assert {*connection.scalars(sa.text("SELECT id FROM updated"))} == {1}
+
+
 def increments(site):
     """Return the ways in which a view adds one to the count of post 1."""
     update = sa.update(site.Post).filter_by(id=1).values(count=site.Post.count + 1)

@@ -24,6 +24,7 @@ REDUNDANT = {
         "the unique key allows one row per item and user, which the writer has locked and read"
     ),
     r"^delta\.by != ": "adding zero changes nothing",
+    r"^contract_post\.id IN .* sent by Counts\._write": "its CASE adds zero to the other items",
     r"^contract_post\.like_count > ": "the assignment stops at zero too",
     r"^likes\.value = .* sent by .*remove_item": "the next statement deletes the item's other rows",
     r"^likes\.value = .* sent by .*_delete_likes": "a cascade deletes the other rows anyway",
