@@ -430,6 +430,7 @@ def test_flask_session_is_reported_only_if_no_teardown_closes_it(engine, cache, 
     with app.test_request_context():
         source = db.engine
         request = copy_context()
+        cache.get("earlier", lambda: 0)  # The first load of a process starts to watch teardowns.
         if leak != "ended request":
             request.run(cache.get, "k", load)
     assert request.run(cache.get, "k", load) == 49  # A background refresh has such a context.
