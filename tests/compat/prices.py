@@ -1,4 +1,4 @@
-"""The function that both releases cache. 2.0.0 shares no result of a main module's function."""
+"""The function that both releases cache."""
 
 from dataclasses import dataclass
 

@@ -1,24 +1,12 @@
-"""A cache of values that 2.0.0 cannot store, and a transaction that stays open. It runs on both."""
+"""A cache of unusual values, and the steps of a commit that spares a value. It runs on both releases."""
 
-import datetime as dt
-from collections import defaultdict
+import secrets
 
-import pytz
-from dateutil.parser import isoparse
-
+from compat.application_2_1 import NAMED_VALUES
 from compat.calls import answer_calls
 from fencepost import Client
 from fencepost._core.port import run_sync
 from fencepost.cache.protocol import write
-
-MISSING = sentinel("MISSING")
-VALUES = {
-    "dateutil": isoparse("2027-01-08T10:00:00Z"),
-    "pytz": pytz.timezone("Europe/Oslo").localize(dt.datetime.fromisoformat("2027-07-01")),
-    "frozendict": frozendict(a=1),
-    "sentinel": MISSING,
-    "defaultdict": defaultdict(lambda: 0, a=1),
-}
 
 
 class Site:
@@ -26,23 +14,28 @@ class Site:
         self.cache = Client.from_url(url, namespace=namespace, timeout=60).cache("values")
 
     def store(self):
-        self.cache.set_many(VALUES)
+        self.cache.set_many(NAMED_VALUES)
 
     def read(self):
         """Return whether each value is equal, or None for a miss."""
-        found = {name: self.cache.peek(name) for name in VALUES}
-        return [entry and entry.value == VALUES[name] for name, entry in found.items()]
+        found = {name: self.cache.peek(name) for name in NAMED_VALUES}
+        return [entry and entry.value == NAMED_VALUES[name] for name, entry in found.items()]
 
     def invalidate_tag(self):
         self.cache.invalidate_tags("user")
 
+    def repeat_invalidation(self):
+        self.receipt = secrets.token_hex(8)
+        cache = self.cache
+        run_sync(write.invalidate_tags(cache._io, cache._context, ("user",), self.receipt))
+
     def begin_repeat(self):
-        self.token = self.cache.set("login", 1, tags=["user"]).token
-        run_sync(write.invalidate_tags(self.cache._io, self.cache._context, ("user",), "receipt"))
+        self.spared = {"login": self.cache.set("login", 1, tags=["user"]).token}
+        self.repeat_invalidation()
 
     def end_repeat(self):
         cache = self.cache
-        run_sync(write.retag(cache._io, cache._context, {"login": self.token}, {"user"}, "receipt"))
+        run_sync(write.retag(cache._io, cache._context, self.spared, {"user"}, self.receipt))
 
     def has_login(self):
         return self.cache.peek("login") is not None

@@ -51,7 +51,7 @@ class Site:
     def begin(self):
         self.block = transaction.atomic()
         self.block.__enter__()
-        self.posts.update(like_count=0)  # 2.0.0 repeats a deletion only after a write.
+        self.posts.update(like_count=0)
 
     def commit(self):
         self.block.__exit__(None, None, None)
@@ -70,15 +70,13 @@ class Site:
     def enqueue(self, number):
         return self.double.enqueue(number).id
 
-    def send_mail(self, port, recipient):
+    def use_mail_server(self, port):
         mail.DNS_NAME._fqdn = "site.test"
         settings.EMAIL_BACKEND = "fencepost.integrations.django.mail.QueuedBackend"
         settings.EMAIL_HOST, settings.EMAIL_PORT = "127.0.0.1", port
-        mail.send_mail("Hello", "", None, [recipient])
 
-    def replay_dead(self):
-        dead = self.double.get_backend().queue().dead
-        return [dead.replay(job.id) for job in dead.list()]
+    def send_mail(self, recipient):
+        mail.send_mail("Hello", "", None, [recipient])
 
     def work(self):
         call_command("fencepost_worker", "--burst", verbosity=0)

@@ -1,29 +1,35 @@
-"""2.0.0 runs beside the cache entries and change records of this source."""
+"""The last release and this source share cache entries and change records."""
 
 import pytest
 
 from compat.processes import started
 
 
-@pytest.fixture
-def pair(server_url, namespace):
+@pytest.fixture(scope="module")
+def processes():
     with started("compat.site_cache") as processes:
-        for process in (processes.old, processes.new):
-            process.open(server_url, namespace)
-        yield processes.old, processes.new
+        yield processes
 
 
-def test_new_kinds_of_values_are_misses_for_the_last_release(pair):
-    old, new = pair
-    new.store()
-    assert (new.read(), old.read()) == ([True] * 5, [None] * 5)
+@pytest.fixture(params=["deploy", "rollback"])
+def pair(request, processes, server_url, namespace):
+    pair = [processes.old, processes.new]
+    for process in pair:
+        process.open(server_url, namespace)
+    return pair if request.param == "deploy" else pair[::-1]
 
 
-def test_repeat_does_not_undo_an_invalidation_of_the_last_release(pair):
-    old, new = pair
-    for invalidates in (False, True):
-        new.begin_repeat()
-        if invalidates:
-            old.invalidate_tag()
-        new.end_repeat()
-        assert old.has_login() == new.has_login() == (not invalidates)
+def test_values_that_are_rebuilt_from_a_name_reach_the_other_release(pair):
+    first, second = pair
+    first.store()
+    assert second.read() == [True] * 4
+
+
+@pytest.mark.parametrize("later", [None, "invalidate_tag", "repeat_invalidation"])
+def test_repeat_does_not_undo_an_invalidation_of_the_other_release(pair, later):
+    first, second = pair
+    first.begin_repeat()
+    if later:
+        getattr(second, later)()
+    first.end_repeat()
+    assert first.has_login() == second.has_login() == (later is None)

@@ -1,7 +1,6 @@
-"""The last release and this source share a server and a database. Likes have ``test_mixed_likes.py``."""
+"""The last release and this source share a server and a database. Likes and Django have files of their own."""
 
 import sqlite3
-import time
 from contextlib import closing
 
 import pytest
@@ -12,28 +11,6 @@ from support.releases import PREVIOUS_VERSION
 from support.until import until_sync
 
 DIRECTIONS = {"deploy": ("old", "new"), "rollback": ("new", "old")}
-MODELS = """
-from django.db import models
-from fencepost.integrations.django.fields import LikeCountField
-
-class Post(models.Model):
-    like_count = LikeCountField()
-
-class Like(models.Model):
-    post = models.ForeignKey(Post, models.CASCADE)
-    user = models.IntegerField()
-
-    class Meta:
-        unique_together = [("post", "user")]
-"""
-TASKS = """
-import django
-task = __import__("django.tasks" if django.VERSION >= (6, 0) else "django_tasks", fromlist=["task"]).task
-
-@task
-def double(number):
-    return 2 * number
-"""
 
 
 @pytest.fixture(scope="module")
@@ -125,7 +102,7 @@ def test_each_job_runs_once_in_the_other_release(pair):
     assert first.work() == []
 
 
-def test_limited_jobs_keep_their_order_although_the_releases_stamp_them_differently(pair):
+def test_limited_jobs_of_both_releases_keep_their_order(pair):
     first, second = pair
     first.send_limited("a1")
     second.send_limited("a2")
@@ -134,23 +111,20 @@ def test_limited_jobs_keep_their_order_although_the_releases_stamp_them_differen
     assert first.work() == []
 
 
-@pytest.mark.parametrize("pair", ["rollback"], indirect=True)
-def test_last_release_runs_held_jobs_with_a_long_key_or_no_annotation(pair):
-    new, old = pair
-    new.send_in_transaction("long " * 100)
-    assert sorted(old.work()) == ["Decimal('1.50')", "long " * 100]
+def test_other_release_runs_held_jobs_with_a_long_key_or_no_annotation(pair):
+    first, second = pair
+    first.send_in_transaction("long " * 100)
+    assert sorted(second.work()) == ["Decimal('1.50')", "long " * 100]
 
 
-@pytest.mark.parametrize("pair", ["rollback"], indirect=True)
-def test_held_send_does_not_undo_a_debounced_send_of_the_last_release(pair):
-    new, old = pair
-    new.begin_with_digest("early")
-    time.sleep(0.01)  # The last release tells sends apart only by their milliseconds.
-    old.send_digest("late")
-    until_sync(old.work)
-    new.end_with_digest()
-    assert old.work() == ["late"]
-    assert new.waiting() == 0
+def test_held_send_does_not_undo_a_debounced_send_of_the_other_release(pair):
+    first, second = pair
+    first.begin_with_digest("early")
+    second.send_digest("late")
+    until_sync(second.work)
+    first.end_with_digest()
+    assert second.work() == ["late"]
+    assert first.waiting() == 0
 
 
 def test_finished_job_keeps_its_key_and_its_result_for_the_other_release(pair):
@@ -205,28 +179,3 @@ def test_semaphore_counts_the_holders_of_both_releases(pair):
     assert first.acquire("semaphore") is None
     second.release()
     assert first.acquire("semaphore")
-
-
-def test_django_project_shares_its_cache_likes_and_tasks(server_url, namespace, tmp_path):
-    (tmp_path / "blog").mkdir()
-    for name, source in {"__init__": "", "models": MODELS, "tasks": TASKS}.items():
-        (tmp_path / "blog" / f"{name}.py").write_text(source)
-    with started("compat.site_django") as processes:
-        old, new = processes.old, processes.new
-        for process in (old, new):
-            process.open(server_url, namespace, str(tmp_path))
-        for first, second in ((old, new), (new, old)):
-            first.cache("set", "session:1", {"user": 7})
-            assert second.cache("get", "session:1") == {"user": 7}
-            second.cache("delete_pattern", "session:*")
-            assert first.cache("get", "session:1") is None
-
-            assert (first.like(1), second.like(2)) == (1, 2)
-            assert second.saved_likes() == [2, [1, 2]]
-            first.delete_like(1)
-            second.delete_like(2)
-            assert first.saved_likes() == [0, []]
-
-            result_id = first.enqueue(21)
-            second.work()
-            assert first.result(result_id) == 42

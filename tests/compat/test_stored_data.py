@@ -5,18 +5,21 @@ import re
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from sqlalchemy import create_engine, event, inspect
 from sqlalchemy.exc import PendingRollbackError
 
+from compat import application_2_1
 from compat.application import DECADE, KEYS, ORDER, USERS, Shop, campus, observable_names
 from compat.application_0_4 import Library
 from compat.application_0_11 import KINDS, Forum
 from compat.application_1_5 import Blog
 from compat.application_2_0 import FEATURES
 from fencepost import Client, FenceRefused
+from fencepost.campus.domain import seats
 from fencepost.doctor.schemas import SCHEMA_MODULES, load_schema
 from fencepost.jobs import outbox
 from fencepost.port import run_sync
@@ -33,6 +36,7 @@ from support.until import until_sync
 HERE = Path(__file__).parent
 SUPERSEDED = {"1.0.0rc2"}
 """The candidates of a recorded release. CI leaves their data to ``make test-variants``."""
+FORMATS_OF_2_0 = ["v2.0.0/formats/sqlite", "v2.1.0/formats/sqlite"]
 
 
 def case(version, value):
@@ -149,7 +153,7 @@ def test_cached_likers_dead_letters_and_waiting_jobs_are_whole(embedded, engine)
 @pytest.mark.essential
 @pytest.mark.parametrize(
     "fixture_folder",
-    [f"v{version}/reactions/sqlite" for version in ("0.11.1", "1.5.0", "2.0.0")],
+    [f"v{version}/reactions/sqlite" for version in ("0.11.1", "1.5.0", "2.0.0", "2.1.0")],
     indirect=True,
 )
 def test_cached_pending_and_dead_lettered_reactions_are_whole(embedded, engine):
@@ -185,7 +189,7 @@ def test_adopting_an_empty_database_converts_every_shard_of_format_1(client, eng
 
 @pytest.mark.essential
 @pytest.mark.parametrize("restarted", [False, True])
-@pytest.mark.parametrize("fixture_folder", ["v2.0.0/formats/sqlite"], indirect=True)
+@pytest.mark.parametrize("fixture_folder", FORMATS_OF_2_0, indirect=True)
 def test_formats_that_2_0_added_are_whole(client, engine, restarted):
     if not restarted:
         hide_restart(client)
@@ -193,7 +197,7 @@ def test_formats_that_2_0_added_are_whole(client, engine, restarted):
         feature(client, engine).check()
 
 
-@pytest.mark.parametrize("fixture_folder", ["v2.0.0/formats/sqlite"], indirect=True)
+@pytest.mark.parametrize("fixture_folder", FORMATS_OF_2_0, indirect=True)
 def test_compressed_value_of_djangos_cache_is_whole(client, embedded):
     [key] = client.command("KEYS", "*compressed")
     assert b"compression.zstd" in client.command("GET", key)
@@ -201,7 +205,39 @@ def test_compressed_value_of_djangos_cache_is_whole(client, embedded):
     preloaded.DJANGO.run([sys.executable, "-c", program], cwd=HERE.parent, check=True)
 
 
-@pytest.mark.parametrize("fixture_folder", folders(["2.0.0"]), indirect=True)
+@pytest.mark.essential
+@pytest.mark.parametrize("restarted", [False, True])
+@pytest.mark.parametrize("fixture_folder", ["v2.1.0/formats-2.1/sqlite"], indirect=True)
+def test_formats_that_2_1_added_are_whole(client, engine, restarted):
+    if not restarted:
+        hide_restart(client)
+    for feature in application_2_1.FEATURES:
+        feature(client, engine).check()
+
+
+@pytest.mark.parametrize("fixture_folder", ["v2.1.0/tenants/postgres"], indirect=True)
+def test_idempotency_keys_of_tenants_are_whole(client, engine):
+    application_2_1.Tenants(client, engine).check()
+
+
+@pytest.mark.parametrize("fixture_folder", ["v2.1.0/django/sqlite"], indirect=True)
+def test_queued_mails_postponed_task_and_tenants_values_of_django_are_whole(embedded, tmp_path):
+    arguments = f"{embedded.url!r}, {str(tmp_path)!r}"
+    program = f"from compat.application_2_1_django import check; check({arguments})"
+    preloaded.DJANGO.run([sys.executable, "-c", program], cwd=HERE.parent, check=True)
+
+
+@pytest.mark.parametrize("fixture_folder", folders(["2.1.0"]), indirect=True)
+def test_notices_of_a_move_are_whole(embedded, engine, database_url):
+    stored = rows(engine, "SELECT user_id, hold = '', old_place FROM campus_changes")
+    assert stored == {("ada", False, "another place"), ("bob", True, "another place")}
+    with campus(embedded.data.parent, database_url), engine.connect() as connection:
+        for user in ("ada", "bob"):
+            [notice] = seats.changes_of(connection, user, datetime.now(UTC), 10)
+            assert (notice.activity_id, notice.place) == (5, "Roof")
+
+
+@pytest.mark.parametrize("fixture_folder", folders(["2.0.0", "2.1.0"]), indirect=True)
 def test_cancellation_without_a_title_is_whole(embedded, database_url):
     with campus(embedded.data.parent, database_url) as http:
         notices = http.get("/api/users/ann/cancellations").json()["items"]

@@ -138,7 +138,7 @@ def replace_processes(run, visitors, release):
     visitors.proceed(rounds=1)  # The requests to the retiring processes end.
     run.stop(retiring)
     visitors.proceed(rounds=3)
-    visitors.check_value("headline", visitors.quiet)  # A later clear() would hide an old value.
+    visitors.check_value("headline", visitors.quiet)
 
 
 def upgrade_and_return(run, **settings):
@@ -149,7 +149,6 @@ def upgrade_and_return(run, **settings):
     visitors = Visitors(run)
     with visitors.traffic():
         replace_processes(run, visitors, deployment.release)
-        visitors.call("clear_functions")
         if deployment.run_doctor() != 0:
             run.fail("doctor reports a danger")
     visitors.check()

@@ -41,8 +41,8 @@ def charge(under, schema, key="charge:42"):
         return claim
 
 
-def old_once(under, schema):
-    """Claim the key as 2.0.0 does."""
+def plain_once(under, schema):
+    """Store only the plain key, as releases before 2.1 did."""
     with under(schema) as connection:
         return dialects.insert_if_absent(connection, done, {"key": "charge:42"})
 
@@ -73,22 +73,22 @@ def test_role_with_tables_of_its_own_is_no_tenant(under):
     assert charge(under, "public") == Once(False, "scratch")
 
 
-def test_key_of_the_last_release_counts_for_all_tenants(under):
-    assert old_once(under, "acme")
+def test_stored_plain_key_counts_for_all_tenants(under):
+    assert plain_once(under, "acme")
     assert not charge(under, "acme")
     assert not charge(under, "Glo bex")
 
 
-def test_last_release_sees_a_claim_until_that_is_forgotten(under):
+def test_plain_key_stays_until_its_last_claim_is_forgotten(under):
     now = datetime.now(UTC)
     assert charge(under, "acme")
-    assert not old_once(under, "acme")
+    assert not plain_once(under, "acme")
     with under("public") as connection:
         connection.execute(sa.update(done).values(at=now - timedelta(days=9)))
     assert charge(under, "Glo bex")
     with under("public") as connection:
         guards.forget_done(connection, now - timedelta(days=1))
-    assert not old_once(under, "Glo bex")
+    assert not plain_once(under, "Glo bex")
     assert not charge(under, "Glo bex")
     assert charge(under, "acme")
 
@@ -181,10 +181,10 @@ def test_tenants_do_not_wait_for_each_other(under, engine):
         assert guards.once(second, "charge:42")
 
 
-def test_key_that_the_last_release_has_forgotten_and_stored_again_counts(under, engine):
+def test_plain_key_that_is_newer_than_all_claims_counts(under, engine):
     assert charge(under, "Glo bex")
     run(engine, "DELETE FROM fencepost_done WHERE key = 'charge:42'")
-    assert old_once(under, "acme")
+    assert plain_once(under, "acme")
     assert not charge(under, "acme")
 
 
@@ -203,4 +203,4 @@ with sa.create_engine(sys.argv[1]).begin() as connection:
     command = [sys.executable, "-c", code, engine.url.render_as_string(hide_password=False)]
     subprocess.run(command, env=release_env(PREVIOUS_RELEASE), check=True)
     assert not charge(under, "acme", "old")
-    assert not charge(under, "Glo bex", "old")
+    assert charge(under, "Glo bex", "old")

@@ -28,6 +28,7 @@ ALL_RELEASES = {
     "1.4.0": "3164bdb",
     "1.5.0": "f9d63e1",
     "2.0.0": "9f89fa7",
+    "2.1.0": "952faa0",
 }
 """The releases whose stored data is in ``tests/compat``. Only the last one's code is run."""
 PREVIOUS_VERSION = list(ALL_RELEASES)[-1]

@@ -432,12 +432,6 @@ async def edit_headline(post, text, call):
 
 
 @action
-async def clear_functions():
-    for function in [*headlines.functions, feed, cached_title, cached_price, cached_offer, product]:
-        await function.clear()
-
-
-@action
 async def draft(post, body):
     await drafts.set(post, body)
 

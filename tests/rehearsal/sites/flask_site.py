@@ -451,14 +451,6 @@ def edit_headline(post, text, call):
 
 
 @action
-def clear_functions():
-    others = [feed, cached_title, cached_excerpt, cached_price, cached_offer, cached_public_post]
-    others += [Repository.title, Rates.rate, home, cached_deadline]
-    for function in headlines.functions + others:
-        function.clear()
-
-
-@action
 def draft(post, body):
     drafts.set(post, body)
 

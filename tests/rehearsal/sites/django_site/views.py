@@ -365,12 +365,6 @@ def edit_headline(post, text, call):
 
 
 @action
-def clear_functions():
-    for function in [*headlines.functions, serialized_post, cached_weekday]:
-        function.clear()
-
-
-@action
 @transaction.atomic  # ATOMIC_REQUESTS does the same.
 def pay(post):
     with get_client().lock(f"invoice:{post}", wait=30):

@@ -1,0 +1,23 @@
+BEGIN TRANSACTION;
+CREATE TABLE fans (
+	song INTEGER NOT NULL, 
+	user_id INTEGER NOT NULL, 
+	PRIMARY KEY (song, user_id), 
+	FOREIGN KEY(song) REFERENCES songs (id)
+);
+CREATE TABLE log (
+	line VARCHAR(20)
+);
+INSERT INTO "log" VALUES('held');
+CREATE TABLE songs (
+	id INTEGER NOT NULL, 
+	PRIMARY KEY (id)
+);
+CREATE TABLE votes (
+	song INTEGER NOT NULL, 
+	user_id INTEGER NOT NULL, 
+	kind INTEGER NOT NULL, 
+	PRIMARY KEY (song, user_id), 
+	FOREIGN KEY(song) REFERENCES songs (id)
+);
+COMMIT;
