@@ -64,7 +64,7 @@ async def test_each_task_and_error_type_leads_to_its_line(client, show, visit, c
         return [name for name in client.command("HKEYS", head) if name.startswith(b"error ")]
 
     head = queue_context(client, "x").keys.head
-    client.command("HDEL", head, *shared())  # A worker of 2.0.0 does not store these.
+    client.command("HDEL", head, *shared())  # Stored jobs may lack these.
     assert "log for this task" in show("a")
 
 

@@ -395,9 +395,8 @@ def test_shared_traceback_stays_while_a_retry_may_need_it(driver, worker):
 
 @with_mutants(
     "unsorted",
-    ("scanned_by ~= '0' and scanned_by ~= server", "false"),
-    "scanned_by ~= '0' and ",
-    " and scanned_by ~= server",
+    ("scanned_by ~= server", "false"),
+    ("scanned_by ~= server", "true"),
     ("page[1] .. ' ' .. server", "page[1] .. ' 0'"),
 )
 def test_scan_begins_again_only_on_another_server(driver):
@@ -413,4 +412,4 @@ def test_scan_begins_again_only_on_another_server(driver):
     cursor = first.split()[1]
     assert first.split()[2] != "0"
     assert step(f"rates {cursor} 123") == first
-    assert step(f"rates {cursor} 0") == step(first) != first
+    assert step(first) != first

@@ -93,7 +93,7 @@ async def read_job(
 async def _similar_failure(io: Port, queue: QueueContext, task: str, reason: str) -> Failure | None:
     """Return the latest failure with the same task and error type, if it has a traceback."""
     error_type = reason.partition(":")[0]
-    # A worker of 2.0.0 stores only the latest failure of the whole queue.
+    # A job that 2.0.0 has stored shares no traceback, but may match the queue's latest failure.
     latest = await last_error(io, queue)
     if not (latest and (latest.task, latest.reason.partition(":")[0]) == (task, error_type)):
         latest = await last_error(io, queue, task, error_type)

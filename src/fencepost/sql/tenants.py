@@ -1,7 +1,7 @@
 """The keys of ``once()`` on PostgreSQL, where tenants with a schema each may share one table of keys.
 
-Every call stores its plain key, which is all that 2.0.0 reads. A plain key that stands alone counts for
-all tenants. A caller outside the table's own schema adds a claim, which also holds its result::
+Every call stores its plain key. A plain key that stands alone counts for all tenants. A caller outside
+the table's own schema adds a claim, which also holds its result::
 
     fencepost:in:HASH:1:OID:SCHEMA
 
@@ -118,7 +118,7 @@ class TenantKey:
         rows: Sequence[Any] = self._connection.execute(
             query.where(keys.key == self._key).order_by(claims.at)
         ).all()
-        # An older claim has outlived a plain key that 2.0.0 has forgotten and stored again.
+        # Claims that are all older than the plain key have outlived an earlier one.
         if not any(row[3] for row in rows):
             return _Claim(self._key, result), caller
         found = {tuple(row[0].split(":", 5)[4:]): _Claim(*row[:3]) for row in rows}

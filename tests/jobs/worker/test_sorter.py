@@ -53,8 +53,8 @@ def test_waiting_jobs_obey_the_new_limit(client, new, expected):
     assert DueJobs(release(client, [], rate_limit=new).queue).run_due() == expected
 
 
-@pytest.mark.parametrize(("server", "starts_again"), [("123", True), ("0", False)])
-def test_scan_of_past_starts_begins_again_on_another_server(client, driver, server, starts_again):
+@pytest.mark.parametrize("server", ["123", "0"], ids=["another", "unknown"])
+def test_scan_of_past_starts_begins_again_on_another_server(client, driver, server):
     keys = driver.queue.keys
     start_sorter(driver, release(client, rate_limit=RateLimit(1, HOUR)))
     starts = [f"r:fetch: {1_000_000 * n}" for n in range(1, 3001)]
@@ -65,7 +65,7 @@ def test_scan_of_past_starts_begins_again_on_another_server(client, driver, serv
     client.command("HSET", keys.rules, "scan", f"rates {int(cursor)} {server}")
     step = driver.queue.scripts.unsorted(keys.all, ("a", "v", "", 0, 10, 1000))
     until_sync(lambda: run_sync(driver.io.run(step)) != [b"SCANNING"])
-    assert (client.command("ZCOUNT", keys.expiries, 1, 1) == 0) == starts_again
+    assert client.command("ZCOUNT", keys.expiries, 1, 1) == 0
 
 
 def test_delayed_job_obeys_the_limit_of_the_time_when_it_is_due(client):

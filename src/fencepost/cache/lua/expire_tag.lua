@@ -11,10 +11,10 @@ local remember_ms, receipt = ARGV[1], ARGV[2]
 local old = receipt ~= '' and redis.call('GET', version)
 -- A full Redis 6.2 allows a deletion, and then does not check the script's later writes.
 redis.call('DEL', version)
-local changed = record_change(meta, remember_ms)
+record_change(meta, remember_ms)
 -- The receipt shows its caller which version it has ended, until the tag is invalidated again.
 if old then
-  redis.call('HSET', meta, 'receipt', table.concat({receipt, changed, old}, ' '))
+  redis.call('HSET', meta, 'receipt', receipt .. ' ' .. old)
 else
   redis.call('HDEL', meta, 'receipt')
 end

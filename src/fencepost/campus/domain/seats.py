@@ -33,7 +33,7 @@ HELD, TAKEN = "held", "taken"
 _LISTED_AFTER_START: Final = timedelta(hours=12)
 _LIST_LIMIT: Final = 100
 _ELSEWHERE: Final = "another place"
-"""Stored instead of a replaced place, which may have been offensive. 2.0.0 prints this text."""
+"""Stored instead of a replaced place, which may have been offensive."""
 _NOTICE_APPLIES: Final = or_(
     select(seats)
     .filter_by(activity_id=changes.c.activity_id, user_id=changes.c.user_id, hold=changes.c.hold)

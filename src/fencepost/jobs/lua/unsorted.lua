@@ -29,7 +29,7 @@ end
 -- Gives a page of past starts the current period of their limit. A limit without a key counts those of all keys.
 local function adopt_starts(cursor, scanned_by)
   local server = server_number()
-  if scanned_by ~= '0' and scanned_by ~= server then cursor = '0' end -- 2.0.0 stores 0.
+  if scanned_by ~= server then cursor = '0' end
   local page = redis.call('ZSCAN', q.expiries, cursor, 'MATCH', 'r:*', 'COUNT', 500)
   for i = 1, #page[2], 2 do
     local entry = page[2][i]
