@@ -32,6 +32,7 @@ pytest_plugins = [
     "support.open_files",
     "support.shards",
     "support.timeouts",
+    "support.turns",
 ]
 COSTLY_LIBRARIES = ("sqlalchemy", "sqlalchemy.orm")
 PROGRAMS = {"python": [sys.executable], "fencepost": [sys.executable, "-m", "fencepost"]}

@@ -22,6 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
+        # Together, these parts are `.ci/run full`.
         part: ${{ fromJSON(inputs.parts || '["tests", "long-1", "long-2", "long-3", "versions"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 60

@@ -13,6 +13,7 @@ from support.releases import ROOT
 from support.require import require
 
 PLUGINS = ["-pno:asyncio", "-pno:django", "-pno:valkey", "-pno:fencepost", "-pno:anyio"]
+OPTIONS = ["ARGS=--durations=40", "--max-worker-restart=0"]
 
 
 @pytest.fixture
@@ -62,8 +63,16 @@ def test_each_weekly_part_is_known_and_has_its_script():
         assert (ROOT / name).exists()
 
 
-def test_plain_run_leaves_out_no_share(ci):
-    assert ci() == ["test", "LONG=1", "WORKERS=5", "ARGS=--durations=40"]
+def test_full_run_leaves_out_no_case(ci):
+    assert ci("full") == ["test", "LONG=1", "WORKERS=5", *OPTIONS]
+    assert ci("tests") == ["test", *OPTIONS]
+    assert ci("long-2") == ["test-extended", "WORKERS=5", *OPTIONS, "--shard=2/3"]
+
+
+def test_plain_run_has_a_budget_and_a_time_limit(ci):
+    *full, budget, limit = ci()
+    assert full == ci("full")
+    assert re.fullmatch(r"--budget=\d+ --session-timeout=\d+", f"{budget} {limit}")
 
 
 @pytest.mark.parametrize("failing", ["", "test-quick"])

@@ -48,12 +48,18 @@ def pytest_runtest_makereport(item):
     return report
 
 
+def recorded(items):
+    """Return the recorded seconds of each case. A quick or new case has 0."""
+    files = json.loads(FILE.read_text(encoding="utf-8"))
+    return {
+        item: _stored(files, item.nodeid.partition("::")[0]).get(name_of(item), 0) for item in items
+    }
+
+
 def mark_extended(items):
-    recorded = json.loads(FILE.read_text(encoding="utf-8"))
     by_file = defaultdict(dict)
-    for item in items:
-        file = item.nodeid.partition("::")[0]
-        by_file[file][item] = _stored(recorded, file).get(name_of(item), 0)
+    for item, seconds in recorded(items).items():
+        by_file[item.nodeid.partition("::")[0]][item] = seconds
     for file, durations in by_file.items():
         if file.endswith(".md"):  # An example first runs those above it.
             durations = dict(zip(durations, accumulate(durations.values()), strict=True))
