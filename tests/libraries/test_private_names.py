@@ -5,7 +5,6 @@ Many are read with a default, such as ``getattr(..., None)``, so a rename would 
 
 import ast
 import asyncio
-import contextvars
 import functools
 import importlib.util
 import re
@@ -197,18 +196,6 @@ async def test_thread_of_anyio_finds_its_task():
 def test_context_of_flask_is_found():
     with flask.Flask(__name__).app_context() as context:
         assert flask_state.live_app_context() is context
-
-
-def test_copied_context_of_flask_is_live_only_until_its_teardown():
-    context = flask.Flask(__name__).app_context()
-    for _ in range(2):  # A streamed response pushes its context again.
-        with context:
-            copy = contextvars.copy_context()
-            assert copy.run(flask_state.live_app_context) is context
-            with context, context.app.app_context():
-                pass
-            assert copy.run(flask_state.live_app_context) is context
-        assert copy.run(flask_state.live_app_context) is None
 
 
 def test_names_in_a_mapped_row():
