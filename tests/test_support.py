@@ -148,6 +148,18 @@ def test_failure_of_a_crashed_worker_shows_its_stacks(pytester, monkeypatch, end
     result.stdout.fnmatch_lines(["*= FAILURES =*", "*crashed while running*", report])
 
 
+@pytest.mark.parametrize("protected", [True, False], ids=["protected", "control"])
+def test_worker_that_crashes_in_the_collection_fails_the_run(pytester, monkeypatch, protected):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    crash = 'if os.environ["PYTEST_XDIST_WORKER"] == "gw0": os.abort()'
+    pytester.makepyfile(f"import os\n{crash}\ndef test_it(): ...")
+    plugins = ["-pxdist.plugin", *["-psupport.crashes"] * protected]
+    result = pytester.runpytest_subprocess(*plugins, "-n2", "--max-worker-restart=0")
+    assert result.ret == (1 if protected else 0)
+    assert ("line 2 in <module>" in result.stdout.str()) == protected
+
+
 @loops.on_both_loops
 async def test_marked_tests_run_on_both_loops(anyio_backend: loops.Backend) -> None:
     module = type(asyncio.get_running_loop()).__module__

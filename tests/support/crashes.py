@@ -1,4 +1,4 @@
-"""Adds the stacks of a crashed worker to its test's failure.
+"""Fails a run in which a worker has crashed, and adds the worker's stacks to its test's failure.
 
 Otherwise they are printed in the middle of the run, and a log that keeps only its end loses them.
 """
@@ -8,6 +8,8 @@ import faulthandler
 import pytest
 
 from support.shared_folders import run_folder
+
+_CRASHED = pytest.StashKey()
 
 
 def _stacks_of(worker):
@@ -24,5 +26,23 @@ def pytest_configure(config):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_handlecrashitem(report):
-    stacks = _stacks_of(report.node).read_text()
-    report.longrepr += "\n" + (stacks or "It left no stacks, so it exited or was killed.")
+    report.longrepr += "\n" + _describe_end(report.node)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node, error):
+    if error:
+        node.config.stash[_CRASHED] = node
+
+
+def pytest_sessionfinish(session):
+    """xdist reports only a crash inside a test. After one in the collection, it may run nothing."""
+    worker = session.config.stash.get(_CRASHED, None)
+    if worker is not None and session.exitstatus == pytest.ExitCode.OK:
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
+        print(f"\nA worker has crashed outside a test.\n{_describe_end(worker)}")
+
+
+def _describe_end(worker):
+    file = _stacks_of(worker)
+    return (file.exists() and file.read_text()) or "It left no stacks, so it exited or was killed."
