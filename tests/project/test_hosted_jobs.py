@@ -23,6 +23,7 @@ def ci(tmp_path):
     folder.mkdir()
     shutil.copy(ROOT / ".ci/run", folder)
     programs = {"install-servers": "", "test-versions": "", "nproc": "echo 2", "make": 'echo "$*"'}
+    programs["timeout"] = 'echo "timeout $*" >&2; shift 4; exec "$@"'  # macOS has none.
     for name, script in programs.items():
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
         (folder / name).chmod(0o755)
@@ -69,10 +70,11 @@ def test_full_run_leaves_out_no_case(ci):
     assert ci("long-2") == ["test-extended", "WORKERS=5", *OPTIONS, "--shard=2/3"]
 
 
-def test_plain_run_has_a_budget_and_a_time_limit(ci):
-    *full, budget, limit = ci()
+def test_plain_run_has_a_budget_and_a_time_limit(ci, capfd):
+    *full, budget = ci()
+    assert " 60m bash " in capfd.readouterr().err
     assert full == ci("full")
-    assert re.fullmatch(r"--budget=\d+ --session-timeout=\d+", f"{budget} {limit}")
+    assert re.fullmatch(r"--budget=\d+", budget)
 
 
 @pytest.mark.parametrize("failing", ["", "test-quick"])

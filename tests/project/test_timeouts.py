@@ -89,6 +89,18 @@ def test_hung_collection_is_aborted(run):
     result.stderr.fnmatch_lines(["Aborting 'the collection'*", "*test_suite.py*line 1 in <module>"])
 
 
+def test_short_timeout_does_not_limit_the_collection(run):
+    suite = "import time; time.sleep(5)\ndef test_it(): ..."
+    run(suite, TIMEOUT, "-otimeout=300").assert_outcomes(passed=1)
+
+
+def test_worker_that_hangs_after_its_tests_is_aborted(run, pytester):
+    hook = 'if hasattr(session.config, "workerinput"): time.sleep(60)'
+    pytester.makeconftest(f"import time\ndef pytest_sessionfinish(session):\n    {hook}")
+    result = run("def test_it(): ...", TIMEOUT, "-n1", "--max-worker-restart=0")
+    result.stderr.fnmatch_lines(["Aborting 'the exit'*"])
+
+
 def test_mark_extends_the_limit(run):
     run(HANGS, TIMEOUT, "-ktest_slow").assert_outcomes(passed=1)
 

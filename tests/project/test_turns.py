@@ -19,6 +19,9 @@ def test_long(case): ...
 
 @pytest.mark.example
 @pytest.mark.parametrize("case", "ab")
+def test_block(case): ...
+
+@pytest.mark.parametrize("case", "ab")
 def test_example(case): ...
 
 @pytest.mark.essential
@@ -37,7 +40,8 @@ def pytest_collection_modifyitems(items):
     mark_extended(items)
 """
 LONG_CASES = {f"test_long[{case}]" for case in "abc"}
-OTHER_CASES = {f"test_{kind}[{case}]" for kind in ("example", "essential", "new") for case in "ab"}
+OTHER_KINDS = ("block", "example", "essential", "new")
+OTHER_CASES = {f"test_{kind}[{case}]" for kind in OTHER_KINDS for case in "ab"}
 
 
 @pytest.fixture

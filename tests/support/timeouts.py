@@ -23,7 +23,8 @@ _SETTINGS = pytest.StashKey()
 def pytest_configure(config):
     timeout = pytest_timeout.get_env_settings(config).timeout
     if timeout and os.name == "posix" and not config.option.usepdb:
-        config.pluginmanager.register(Watchdog(timeout))
+        # A short --timeout is meant for tests, and not for their collection.
+        config.pluginmanager.register(Watchdog(float(config.getini("timeout") or timeout)))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -72,7 +73,10 @@ class Watchdog:
     def pytest_enter_pdb(self):
         self._limit(0, "")
 
-    @pytest.hookimpl(tryfirst=True)
+    @pytest.hookimpl(wrapper=True)
     def pytest_sessionfinish(self, session):
-        if not hasattr(session.config, "workerinput"):  # xdist limits the exit of its workers.
-            self._limit(self._timeout, "the exit")
+        self._limit(self._timeout, "the exit")
+        result = yield
+        if hasattr(session.config, "workerinput"):  # It waits for the others, and xdist ends it.
+            self._limit(0, "")
+        return result

@@ -49,9 +49,11 @@ def pytest_collection_modifyitems(config, items):
         return
     tests = defaultdict(dict)
     for item, seconds in durations.recorded(items).items():
-        is_exempt = item.get_closest_marker("example") or item.nodeid.startswith(WHOLE)
-        if item.get_closest_marker("extended") and not is_exempt:
-            tests[item.nodeid.partition("[")[0]][item] = seconds
+        name = item.nodeid.partition("[")[0]
+        # An example is a block of the manual, or has a test that is named after it.
+        is_example = item.get_closest_marker("example") or "_example" in name
+        if item.get_closest_marker("extended") and not (is_example or name.startswith(WHOLE)):
+            tests[name][item] = seconds
     waiting = {item for cases in tests.values() for item in cases}
     waiting -= cases_of_turn(tests, config.option.budget, config.option.turn)
     config.hook.pytest_deselected(items=[item for item in items if item in waiting])

@@ -12,6 +12,9 @@ from contextlib import suppress
 
 lazy import psutil
 
+CLEANUP = 3
+"""The seconds in which the reaper of the test servers can remove their folders."""
+
 
 def read_lines(lines):
     for line in sys.stdin:
@@ -23,15 +26,14 @@ def abort(pid):
     """End a process with SIGABRT, which makes pytest print the stacks of all its threads."""
     with suppress(psutil.NoSuchProcess):
         process = psutil.Process(pid)
-        command = process.cmdline()
-        children = process.children(recursive=True)
+        children = [each for each in process.children(recursive=True) if each.pid != os.getpid()]
         process.send_signal(signal.SIGABRT)
-        # A fork keeps a worker's pipe open, so xdist would not notice the worker's end.
-        for child in children:
+        with suppress(psutil.NoSuchProcess):
+            process.resume()  # A stopped process handles no signal.
+        # A fork would keep a worker's pipe open, so xdist would not notice the worker's end.
+        for child in psutil.wait_procs(children, timeout=CLEANUP)[1]:
             with suppress(psutil.Error):
-                if child.cmdline() == command:
-                    child.kill()
-        process.resume()  # A stopped process handles no signal.
+                child.kill()
 
 
 def main(parent):
