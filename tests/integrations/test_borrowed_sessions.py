@@ -10,10 +10,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_as
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from fencepost import AsyncClient
-from fencepost._libraries import flask as flask_state
 from fencepost.cache.views.sessions.observers import LoadObserver
 from support.servers.databases import async_url
-from support.until import until, until_sync
+from support.until import until_sync
 
 QUERY = text("SELECT 49")
 
@@ -77,43 +76,6 @@ def test_refresh_does_not_share_the_session_of_a_flask_request(
 
     in_caller = refreshes_in_caller(client, query, app.test_request_context)
     assert in_caller == (kind in ("open", "commits"))
-
-
-@pytest.mark.parametrize("api", ["sync", "async"])
-@pytest.mark.parametrize("kind", ["request's context", "own context", "control"])
-async def test_background_refresh_that_outlasts_a_flask_request_reports_its_session(
-    client, server_url, flask_site, monkeypatch, caplog, kind, api
-):
-    app, db = flask_site
-    if kind == "control":
-        monkeypatch.setattr(flask_state, "outlast_app_context", lambda: None)
-    has_ended = threading.Event()
-    sessions = []
-
-    def query():
-        sessions.append(db.session())
-        return db.session.scalar(QUERY) and "new"
-
-    def load():
-        assert has_ended.wait(60)
-        if kind != "own context":
-            return query()
-        with app.app_context():
-            return client.cache("nested").get("k", query)
-
-    cache = client.cache("prices", stale=600)
-    cache.get("k", lambda: "old")
-    cache.invalidate("k", hard=False)
-    async with AsyncClient.from_url(server_url, namespace=client.namespace) as other:
-        with app.test_request_context():
-            if api == "sync":
-                assert cache.get("k", load) == "old"
-            else:
-                assert await other.cache("prices", stale=600).get("k", load) == "old"
-        has_ended.set()
-        await until(lambda: cache.peek("k").value == "new")
-    sessions[0].close()
-    assert ("left a database connection" in caplog.text) == (kind == "request's context")
 
 
 @pytest.mark.parametrize("kind", ["scoped", "own session", "own connection"])

@@ -414,7 +414,7 @@ async def test_load_that_keeps_a_connection_is_reported_once(
     assert caplog.text.count("left a database connection") == (not declared)
 
 
-@pytest.mark.parametrize("leak", ["", "own session", "own context"])
+@pytest.mark.parametrize("leak", ["", "own session", "own context", "ended request"])
 def test_flask_session_is_reported_only_if_no_teardown_closes_it(engine, cache, caplog, leak):
     app = pytest.importorskip("flask").Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
@@ -429,7 +429,10 @@ def test_flask_session_is_reported_only_if_no_teardown_closes_it(engine, cache, 
 
     with app.test_request_context():
         source = db.engine
-        assert copy_context().run(cache.get, "k", load) == 49
+        request = copy_context()
+        if leak != "ended request":
+            request.run(cache.get, "k", load)
+    assert request.run(cache.get, "k", load) == 49  # A background refresh has such a context.
     leaked = source.pool.checkedout()
     sessions[0].close()
     source.dispose()

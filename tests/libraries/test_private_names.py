@@ -5,10 +5,12 @@ Many are read with a default, such as ``getattr(..., None)``, so a rename would 
 
 import ast
 import asyncio
+import contextvars
 import functools
 import importlib.util
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import anyio.to_thread
 import flask
@@ -196,6 +198,26 @@ async def test_thread_of_anyio_finds_its_task():
 def test_context_of_flask_is_found():
     with flask.Flask(__name__).app_context() as context:
         assert flask_state.live_app_context() is context
+
+
+def test_copied_context_of_flask_is_live_only_until_its_teardown():
+    context = flask.Flask(__name__).app_context()
+    for _ in range(2):  # A streamed response pushes its context again.
+        with context:
+            copy = contextvars.copy_context()
+            with context:
+                assert copy.run(flask_state.live_app_context) is context
+            assert copy.run(flask_state.live_app_context) is context
+        assert copy.run(flask_state.live_app_context) is None
+
+
+def test_context_of_flask_may_keep_one_token_under_another_name():
+    context = SimpleNamespace(_flashes=[("info", "Saved")])
+    with flask.globals._cv_app.set(context) as token:
+        context.renamed = token
+        assert flask_state.live_app_context() is context
+        context.renamed = None
+        assert flask_state.live_app_context() is None
 
 
 def test_names_in_a_mapped_row():

@@ -41,7 +41,7 @@ class LoadObserver:
         self._is_declared = view is not None
         self._has_callers_session = False
         self._first_session = undocumented.session_serial()
-        self._app_context = flask.app_context()
+        self._app_context = flask.live_app_context()
         self._pooled: set[ref[Any]] = set()  # Other libraries use a pool too, without an engine.
         self._opened: list[ref[Connection]] = []
         self._queried: dict[OfConnection, ref[Connection]] = {}
@@ -135,16 +135,16 @@ class LoadObserver:
             if (connection := reference()) is not None and not connection.closed:
                 transaction = of_connection(connection)
                 session = transaction.session if transaction else None
-                # No teardown follows a background load, so only a live context closes its session.
-                if session is None or not self._is_callers(session, flask.live_app_context()):
+                if session is None or not self._belongs_to_caller(session):
                     return True
         return False
 
-    def _is_callers(self, session: Session, context: Any) -> bool:
-        """Return whether a session is older than the load, or is that of the caller's Flask context."""
+    def _belongs_to_caller(self, session: Session) -> bool:
+        """Return whether a session is older than the load, or the caller's request will close it."""
         if not session.hash_key > self._first_session > 0:
             return True
-        if context is None or context is not self._app_context:
+        context = self._app_context
+        if context is None or context is not flask.live_app_context():
             return False
         # Flask-SQLAlchemy creates the request's session on first use, which may be in a loader.
         scoped = getattr(context.app.extensions.get("sqlalchemy"), "session", None)
@@ -159,7 +159,7 @@ class LoadObserver:
         """Record the rows of a session that are not pristine, once per load."""
         if session.hash_key not in self._inspected:
             self._inspected.add(session.hash_key)
-            self._has_callers_session |= self._is_callers(session, flask.app_context())
+            self._has_callers_session |= self._belongs_to_caller(session)
             if not session.autoflush and session.identity_map.check_modified():
                 self._unflushed.add(session.hash_key)
             rows = row_states(session)
