@@ -152,12 +152,19 @@ def test_failure_of_a_crashed_worker_shows_its_stacks(pytester, monkeypatch, end
 def test_worker_that_crashes_in_the_collection_fails_the_run(pytester, monkeypatch, protected):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    crash = 'if os.environ["PYTEST_XDIST_WORKER"] == "gw0": os.abort()'
-    pytester.makepyfile(f"import os\n{crash}\ndef test_it(): ...")
+    pytester.makeconftest("def pytest_xdist_node_collection_finished(): open('done', 'w').close()")
+    pytester.makepyfile("""
+        import os, time
+        while os.environ["PYTEST_XDIST_WORKER"] == "gw0":
+            if os.path.exists("done"):  # The other worker has collected the test.
+                os.abort()
+            time.sleep(0.01)
+        def test_it(): ...
+    """)
     plugins = ["-pxdist.plugin", *["-psupport.crashes"] * protected]
     result = pytester.runpytest_subprocess(*plugins, "-n2", "--max-worker-restart=0")
     assert result.ret == (1 if protected else 0)
-    assert ("line 2 in <module>" in result.stdout.str()) == protected
+    assert ("line 4 in <module>" in result.stdout.str()) == protected
 
 
 @loops.on_both_loops

@@ -30,7 +30,8 @@ def ci(tmp_path):
     env = {**os.environ, "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
 
     def run(*part):
-        output = subprocess.check_output(["bash", folder / "run", *part], env=env, text=True)
+        command = ["bash", folder / "run", *part]
+        output = subprocess.check_output(command, stdin=subprocess.DEVNULL, env=env, text=True)
         (call,) = re.findall(r"^test.*", output, re.MULTILINE)
         return call.split()
 

@@ -38,7 +38,8 @@ def pytest_testnodedown(node, error):
 def pytest_sessionfinish(session):
     """xdist reports only a crash inside a test. After one in the collection, it may run nothing."""
     worker = session.config.stash.get(_CRASHED, None)
-    if worker is not None and session.exitstatus == pytest.ExitCode.OK:
+    has_no_failure = session.exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
+    if worker is not None and has_no_failure:
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
         print(f"\nA worker has crashed outside a test.\n{_describe_end(worker)}")
 

@@ -46,8 +46,8 @@ def main(parent):
             limit, activity = line.rstrip().split(" ", 1)
             seconds = float(limit)
     except queue.Empty:
-        if os.getppid() == parent:  # Otherwise only an orphan has kept the input open.
-            print(f"\nAborting {activity}, which has hung for {seconds:g} s", file=sys.stderr)
+        print(f"\nAborting {activity}, which has hung for {seconds:g} s", file=sys.stderr)
+        if os.getppid() == parent:  # Otherwise it has crashed, and a fork has kept the input open.
             abort(parent)
         os._exit(0)  # The reader may still hold the lock of the input.
 
