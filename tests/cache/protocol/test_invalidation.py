@@ -25,7 +25,7 @@ async def test_invalidated_entry_is_not_served_stale(make: Make, kind: str) -> N
 @both_apis
 async def test_soft_invalidation_marks_the_entry_stale(make: Make, kind: str) -> None:
     api, loader = make(stale=600), Loader(kind, "new", held=True)
-    await api.set("k", "old")
+    await api.get("k", Loader(kind, "old").load)  # A written value is refreshed by its reader.
     await api.invalidate("k", hard=False)
     assert (await api.entry("k", loader.load)).status == "stale"
     loader.go.set()
