@@ -79,6 +79,11 @@ def _options() -> argparse.Namespace:
     add = parser.add_argument
     add("--only", metavar="REGEX", default="", help=f"select from {', '.join(SECTIONS)}")
     add("--list", action="store_true", help="print the selected sections and exit")
+    add(
+        "--headlines",
+        action="store_true",
+        help="in a section with rows that open docs/benchmarks.md, measure only those",
+    )
     add("--rounds", type=int, default=20, help="paired rounds per row (default: 20)")
     add("--quick", dest="rounds", action="store_const", const=3, help="same as --rounds 3")
     add("--seconds", type=float, default=0.2, help="length of a round (default: 0.2)")
@@ -113,6 +118,8 @@ def _options() -> argparse.Namespace:
         parser.error("--runs must be at least 1")
     if options.traces and not any(options.traces.glob("*.u32le*")):
         parser.error(f"{options.traces} has no *.u32le or *.u32le.xz files")
+    if options.publish and options.headlines:
+        parser.error("--publish replaces whole sections, so it cannot be used with --headlines")
     if options.publish:
         try:
             publish.require_markers(options.sections)  # Fail now instead of after a long run.
@@ -127,7 +134,9 @@ def main() -> int:
         print(*options.sections, sep="\n")
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the servers, as on Ctrl-C.
-    settings, results = Settings(options.rounds, options.seconds, options.traces), {}
+    only_rows = tables.HEADLINES if options.headlines else None
+    settings = Settings(options.rounds, options.seconds, options.traces, only_rows)
+    results = {}
     runs = []
     for name in options.sections * options.runs:
         print(name, file=sys.stderr)

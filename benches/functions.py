@@ -33,7 +33,7 @@ def run(settings: Settings) -> Iterator[Row]:
             yield compare_clients(
                 work, "functions", PEERS, settings, None, url=url, workload=workload
             )
-    for work, workload in WORKLOADS.items():
+    for work, workload in settings.wanted(WORKLOADS).items():
         peers = INVALIDATION_PEERS if workload.startswith("invalidate") else CALL_PEERS
         with ServerProcess(port=0) as server:
             yield compare_clients(

@@ -31,6 +31,7 @@ from support.servers.valkey import ServerProcess
 LIKES = 1_000_000
 _CLICKED_POSTS = 3_000
 _ROUND_TRIP = 0.001
+_LONE_CLICKS = {"Lone click, committed": {}, "Lone click, committed, with where=": {"where": True}}
 WRONG_COUNTS = """
 SELECT count(*) FROM posts LEFT JOIN (SELECT post_id id, count(*) n FROM post_likes GROUP BY 1) likes
 USING (id) WHERE like_count <> coalesce(n, 0)
@@ -179,8 +180,8 @@ def clicks(settings: Settings) -> Iterator[Row]:
             database=f"postgresql+psycopg://postgres@127.0.0.1:{database_port}/postgres",
         )
         lone = partial(measure, kind="committed", posts=(1, _CLICKED_POSTS))
-        yield lone("Lone click, committed")
-        yield lone("Lone click, committed, with where=", where=True)
+        for work, options in settings.wanted(_LONE_CLICKS).items():
+            yield lone(work, **options)
         popular = partial(measure, posts=(1, 1), processes=4)
         yield popular("Popular post, write-behind", "behind")
         yield popular("Popular post, committed", "committed")

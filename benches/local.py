@@ -15,7 +15,7 @@ WORKLOADS = {
 def run(settings: Settings) -> Iterator[Row]:
     """Measure hits, and misses that evict an entry."""
     libraries = ("cachetools", "cachetools with a condition", "cachebox")
-    for work, workload in WORKLOADS.items():
+    for work, workload in settings.wanted(WORKLOADS).items():
         yield compare_clients(
             work, "local", libraries, settings.with_half_the_rounds(), None, workload=workload
         )

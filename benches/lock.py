@@ -16,7 +16,7 @@ WORKLOADS = {
 
 def run(settings: Settings) -> Iterator[Row]:
     """Measure acquiring and releasing a lock."""
-    for work, arguments in WORKLOADS.items():
+    for work, arguments in settings.wanted(WORKLOADS).items():
         with ServerProcess(port=0) as server:
             cpu = partial(server_cpu, server.url)
             yield compare_clients(

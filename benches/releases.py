@@ -8,7 +8,6 @@ are passed to "python -m benches".
 import argparse
 import json
 import os
-import re
 import statistics
 import subprocess
 import sys
@@ -16,12 +15,12 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from benches import ROOT, tables
+from benches import ROOT
 from benches.rounds import Row
+from benches.tables import HEADLINES
 from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION, release_tree
 
 MAX_FALL = 0.1
-HEADLINES = {work for works in tables.SUMMARY.values() for work in works}
 SECTIONS = (
     "likes_clicks",
     "sync_functions",
@@ -46,15 +45,25 @@ def headline_ratios(rows: Sequence[Row]) -> Ratios:
     }
 
 
+def published_headlines(section: str) -> set[str]:
+    """Return the headlines that a section has in docs/benchmarks.md."""
+    published = json.loads((ROOT / "benches" / "results.json").read_text())
+    return {*headline_ratios(published[section]["rows"])}
+
+
 def measure(section: str, tree: Path, options: Sequence[str]) -> Ratios:
-    """Run a section on the source in ``tree``. Exit if the section fails or is skipped."""
+    """Measure a section's headlines on the source in ``tree``. Exit if any of them is missing."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "results.json")
-        command = [sys.executable, "-m", "benches", *options, f"--only=^{section}$", "--json", file]
+        selection = ["--headlines", f"--only=^{section}$"]
+        command = [sys.executable, "-m", "benches", *options, *selection, "--json", file]
         env = os.environ | {"PYTHONPATH": str(tree / "src")}
         if subprocess.call(command, cwd=ROOT, env=env, stdout=sys.stderr):
             sys.exit(f"{section} did not run on {tree}; see its output above")
-        return headline_ratios(json.loads(file.read_text())[section]["rows"])
+        ratios = headline_ratios(json.loads(file.read_text())[section]["rows"])
+    if missing := published_headlines(section) - ratios.keys():
+        sys.exit(f"{section} has not measured {', '.join(sorted(missing))}")
+    return ratios
 
 
 def paired_turns(section: str, turns: int, options: Sequence[str]) -> Iterator[list[Ratios]]:
@@ -82,23 +91,15 @@ def compare(pairs: Sequence[Sequence[Ratios]]) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser("python -m benches.releases", description=__doc__)
     add = parser.add_argument
-    add("--only", metavar="REGEX", default="", help=f"select from {', '.join(SECTIONS)}")
+    add("--section", action="append", choices=SECTIONS, help="run this section (default: all)")
     add("--turns", type=int, default=3, help="runs of each section per release (default: 3)")
     options, others = parser.parse_known_args()
-    try:
-        selected = [name for name in SECTIONS if re.search(options.only, name)]
-    except re.error as error:
-        parser.error(f"--only is not a regular expression: {error}")
-    if not selected:
-        parser.error(f"--only matches none of {', '.join(SECTIONS)}")
+    selected = options.section or SECTIONS
     if options.turns < 1:
         parser.error("--turns must be at least 1")
     results = {name: list(paired_turns(name, options.turns, others)) for name in selected}
     print(f"Change of the throughput ratios since {PREVIOUS_VERSION}:")
     verdicts = [compare(pairs) for pairs in results.values()]
-    measured = {work for pairs in results.values() for work in pairs[0][0]}
-    if not options.only and (missing := HEADLINES - measured):
-        sys.exit(f"no section has measured {', '.join(sorted(missing))}; add theirs to SECTIONS")
     return 0 if all(verdicts) else 1
 
 

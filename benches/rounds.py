@@ -26,11 +26,23 @@ Contestant = Callable[[float], Round]
 
 @dataclass(frozen=True)
 class Settings:
-    """The options of a run. ``traces`` is a folder of cache traces."""
+    """The options of a run.
+
+    ``traces`` is a folder of cache traces. With ``only_rows``, a section may skip its other rows.
+    """
 
     rounds: int
     seconds: float
     traces: Path | None = None
+    only_rows: frozenset[str] | None = None
+
+    def wants(self, work: str) -> bool:
+        """Return whether a row must be measured."""
+        return self.only_rows is None or work in self.only_rows
+
+    def wanted[T](self, workloads: Mapping[str, T]) -> dict[str, T]:
+        """Return the workloads of the rows that must be measured."""
+        return {work: each for work, each in workloads.items() if self.wants(work)}
 
     def with_half_the_rounds(self) -> Settings:
         """Return the settings for a section that has many contestants."""

@@ -86,7 +86,8 @@ def throughput(settings: Settings) -> Iterator[Row]:
         sleep="10 ms jobs, 2 workers of 10 threads",
     )
     yield from _backlogs(PROCESSES, settings, noop="No-op jobs, 2 processes")
-    yield _sends("Send a Django task", DJANGO_SENDERS, settings)
+    if settings.wants("Send a Django task"):
+        yield _sends("Send a Django task", DJANGO_SENDERS, settings)
     yield from _backlogs(
         DJANGO, settings, noop="Django tasks, no-op", cache="Django tasks, cache read"
     )

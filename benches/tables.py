@@ -48,6 +48,7 @@ SUMMARY = {  # The rows that open docs/benchmarks.md, with the descriptions that
         "Django tasks, query": "Django tasks that run a query",
     },
 }
+HEADLINES = frozenset(work for works in SUMMARY.values() for work in works)
 
 
 def number(value: float, digits: int = 2) -> str:

@@ -1,6 +1,7 @@
 """``make bench-releases``, with given ratios in place of its measurements."""
 
 import json
+import runpy
 import sys
 
 import pytest
@@ -20,7 +21,7 @@ def releases(monkeypatch):
 def pair(releases, monkeypatch, tmp_path):
     """Compare the ratios of each release's turns. Return the exit status and the order of the runs."""
 
-    def run(old, new, only="^lock$"):
+    def run(old, new):
         ratios = {"old": iter(old), "new": iter(new)}
         order = []
 
@@ -30,7 +31,7 @@ def pair(releases, monkeypatch, tmp_path):
 
         monkeypatch.setattr(releases, "release_tree", lambda commit: tmp_path)
         monkeypatch.setattr(releases, "measure", measure)
-        monkeypatch.setattr(sys, "argv", ["releases", f"--only={only}", f"--turns={len(old)}"])
+        monkeypatch.setattr(sys, "argv", ["releases", "--section=lock", f"--turns={len(old)}"])
         return releases.main(), order
 
     return run
@@ -71,12 +72,33 @@ def test_sections_include_each_one_that_has_published_a_headline(releases):
     assert needed <= set(releases.SECTIONS)
 
 
-def test_whole_run_fails_if_it_has_not_measured_a_headline(releases, pair, monkeypatch):
-    monkeypatch.setattr(releases, "SECTIONS", ["lock"])
-    with pytest.raises(SystemExit, match=r"no section has measured .*Send a job"):
-        pair([1], [1], only="")
-    monkeypatch.setattr(releases, "HEADLINES", {LOCK})
-    assert pair([1], [1], only="")[0] == 0
+def test_release_check_runs_every_section(releases):
+    assert runpy.run_path(ROOT / "tools/release_check.py")["BENCHMARKS"] == releases.SECTIONS
+
+
+def test_section_must_measure_its_published_headlines(releases, monkeypatch):
+    rows = [{"work": LOCK, "ratios": {"redis-py": {"rate": [1, 2, 3]}}}]
+
+    def run_section(command, **_):
+        assert "--headlines" in command
+        command[-1].write_text(json.dumps({"lock": {"rows": rows}}))
+        return 0
+
+    monkeypatch.setattr(releases.subprocess, "call", run_section)
+    assert releases.measure("lock", ROOT, []) == {LOCK: pytest.approx(2)}
+    rows[0]["work"] = "Renamed"
+    with pytest.raises(SystemExit, match=f"lock has not measured {LOCK}"):
+        releases.measure("lock", ROOT, [])
+
+
+def test_section_skips_the_rows_that_are_no_headlines(releases, monkeypatch):
+    from benches import local, rounds
+
+    monkeypatch.setattr(local, "compare_clients", lambda work, *_, **__: work)
+    assert [*local.run(rounds.Settings(2, 1, only_rows=releases.HEADLINES))] == [
+        "In-process misses"
+    ]
+    assert [*local.run(rounds.Settings(2, 1))] == [*local.WORKLOADS]
 
 
 def test_section_that_does_not_run_ends_the_comparison(releases, monkeypatch):
