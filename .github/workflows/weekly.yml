@@ -12,7 +12,7 @@ jobs:
   weekly:
     uses: ./.github/workflows/ci.yml
     with:
-      parts: '["variants", "upgraded", "wheels", "alerts"]'
+      parts: '["variants", "oldest", "neighbours", "upgraded", "wheels", "alerts"]'
 
   macos:
     runs-on: macos-latest  # Apple silicon.

@@ -68,6 +68,7 @@ def test_each_weekly_part_is_known_and_has_its_script():
 def test_full_run_leaves_out_no_case(ci):
     assert ci("full") == ["test", "LONG=1", "WORKERS=5", *OPTIONS]
     assert ci("tests") == ["test", *OPTIONS]
+    assert ci("manual") == ["test-manual", *OPTIONS]
     assert ci("long-2") == ["test-extended", "WORKERS=5", *OPTIONS, "--shard=2/3"]
 
 
