@@ -2,6 +2,7 @@
 
 import tempfile
 from functools import partial
+from unittest import mock
 
 from likes.contract.model import Model
 from likes.contract.sites import Blocking
@@ -49,7 +50,9 @@ class Checker:
         self._first_rows = self.database.rows(self.table)
         self._photo_rows = self.database.rows(self.table, PHOTO)
         empty = site.enter_context(tempfile.TemporaryDirectory())
-        offline = site.connect(f"unix://{empty}/redis.sock", reconnect_timeout=0.001)
+        # The other process would not see this one's SQL, so it must not take over following it.
+        with mock.patch("fencepost.likes.base.follow_writes"):
+            offline = site.connect(f"unix://{empty}/redis.sock", reconnect_timeout=0.001)
         self.offline = Blocking(site, offline)
 
     def do(self, operation, *args, **kwargs):

@@ -2,6 +2,8 @@
 
 import pytest
 
+DATABASES = ("sqlite", "postgres", "mariadb")
+
 
 def _param(case, table, database, api):
     """``make test`` runs the full tables on SQLite, and the clicks that have statements of their own.
@@ -14,6 +16,12 @@ def _param(case, table, database, api):
         is_essential = database == "sqlite" and not table.only_cases
     marks = pytest.mark.essential if is_essential and api != "async" else ()
     return pytest.param(case, table, database, api, marks=marks)
+
+
+def _parametrize(params):
+    return pytest.mark.parametrize(
+        ("case", "table", "vendor", "api"), params, ids=lambda each: getattr(each, "name", None)
+    )
 
 
 class Contract:
@@ -58,9 +66,16 @@ class Contract:
             for i, case in enumerate(self._cases)
             for j, table in enumerate(self.tables)
             if case in self.cases_of(table)
-            for k, database in enumerate(("sqlite", "postgres", "mariadb"))
+            for k, database in enumerate(DATABASES)
             if database != "mariadb" or (i + 2 * j // len(self.tables)) % 2 == 0
         ]
-        return pytest.mark.parametrize(
-            ("case", "table", "vendor", "api"), params, ids=lambda each: getattr(each, "name", None)
-        )
+        return _parametrize(params)
+
+    def parametrize_once(self, *apis):
+        """Run each case once. The tables, the databases and the APIs take turns."""
+        params = []
+        for i, case in enumerate(self._cases):
+            tables = [table for table in self.tables if case in self.cases_of(table)]
+            api = apis[(i + i // len(DATABASES)) % len(apis)]
+            params.append((case, tables[i % len(tables)], DATABASES[i % len(DATABASES)], api))
+        return _parametrize(params)

@@ -5,10 +5,14 @@ import secrets
 import pytest
 
 from fencepost.likes import AsyncLikes, AsyncReactions, Likes, Reactions
-from likes.contract import conditions, writers
+from likes.contract import cases, conditions, writers
 from likes.contract.cases import LIKES
+from likes.contract.checker import Checker, repeat_until
 from likes.contract.reaction_cases import REACTIONS
 from likes.contract.sqlalchemy_site import SqlAlchemySite
+from likes.contract.tables import VOTE
+
+with_defaults = pytest.mark.usefixtures("auto_flush", "followed_sql")
 
 
 @pytest.fixture
@@ -46,6 +50,32 @@ def test_reactions(case, table, api, open_site):
 @pytest.mark.parametrize("cache_class", [Reactions, AsyncReactions])
 def test_every_public_operation_of_reactions_has_a_case(cache_class):
     assert REACTIONS.missing_from(cache_class) == set()
+
+
+@with_defaults
+@LIKES.parametrize_once("sync", "async")
+def test_likes_with_default_flushers_and_followed_sql(case, table, api, open_site):
+    with open_site(table, api) as site:
+        LIKES.run(case, site)
+
+
+@with_defaults
+@REACTIONS.parametrize_once("sync", "async")
+def test_reactions_with_default_flushers_and_followed_sql(case, table, api, open_site):
+    with open_site(table, api) as site:
+        REACTIONS.run(case, site)
+
+
+@with_defaults
+@pytest.mark.parametrize("vendor", ["sqlite"])
+def test_automatic_flusher_saves_each_click_once_although_sql_is_followed(open_site):
+    """In the cases above, the flusher runs but no change becomes due."""
+    with open_site(VOTE) as site:
+        site.options["flush_delay"] = 0.01
+        check = Checker(site)
+        cases.click(check)
+        repeat_until(lambda: not check.cache.backlog().items, "the flusher has saved the clicks")
+        check.finish()
 
 
 def test_control_new_operation_lacks_a_case():

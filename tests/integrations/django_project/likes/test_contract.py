@@ -34,6 +34,7 @@ SQLITE = {
     "timeout": 60,
     "init_command": "PRAGMA synchronous = OFF",
 }
+with_defaults = pytest.mark.usefixtures("auto_flush", "followed_sql")
 
 
 @pytest.fixture
@@ -97,6 +98,18 @@ def test_every_operation_of_reactions_has_a_case(cache_class):
 @EDITS.parametrize("sync")
 def test_edits(case, site):
     EDITS.run(case, site)
+
+
+@with_defaults
+@LIKES.parametrize_once("sync", "async", "atomic")
+def test_likes_with_default_flushers_and_followed_sql(case, site):
+    LIKES.run(case, site)
+
+
+@with_defaults
+@REACTIONS.parametrize_once("sync", "async", "atomic")
+def test_reactions_with_default_flushers_and_followed_sql(case, site):
+    REACTIONS.run(case, site)
 
 
 @writers.parametrize
