@@ -80,6 +80,19 @@ def test_threads_over_the_bound_wait_in_order(proxy: Proxy) -> None:
 
 
 def test_pool_wait_timeout_raises_overloaded(proxy: Proxy) -> None:
+    with Client.from_url(proxy.url, max_connections=1, timeout=0.02) as client:
+        connections = client._server._pool
+        busy = connections.acquire(monotonic() + 30)
+        with pytest.raises(Overloaded, match=r"all 1 connections were busy for 0\.02 s") as error:
+            client.command("ECHO", 1)
+        assert error.value.retry_after == 0.02
+        assert b"ECHO" not in [args[0] for args in proxy.requests]
+        connections.release(busy)
+        assert connections.try_acquire() is busy  # The failed call has left the queue.
+        connections.release(busy)
+
+
+def test_pool_recovers_when_a_call_and_its_waiters_time_out(proxy: Proxy) -> None:
     with Client.from_url(proxy.url, max_connections=1) as client:
         client.command("PING")
         proxy.hold("reply", "ECHO")
