@@ -94,6 +94,32 @@ async def test_action_spares_a_newer_dead_letter_of_the_same_key(
     assert len(journal.dead_letters()) == replaced
 
 
+async def test_discard_of_likes_reports_whether_it_has_deleted_any(
+    visit, client, rejections, monkeypatch
+):
+    class ServedPort:
+        """Does a flusher's part whenever the request waits for one."""
+
+        def __getattr__(self, name):
+            return getattr(client.port, name)
+
+        async def sleep(self, _seconds):
+            await remote_replay.serve(client.port, rejections.likes._shards)
+
+    def send(_port, *arguments):
+        return remote_replay.send(ServedPort(), *arguments)
+
+    monkeypatch.setattr("fencepost.dashboard.actions.send", send)
+    rejections.reject("likes", "bob")
+    [letter] = run_sync(read_likes(client, "posts", range(rejections.likes.options.shards)))
+    http, form = visit(actions=True), {"letters": letter.id}
+    path = "/actions/discard-dead-letters?kind=likes&name=posts"
+    for notice in ("discarded", "gone"):
+        response = await http.post(path, headers=ORIGIN, data=form, follow_redirects=False)
+        assert response.next_request.url.params["done"] == notice
+        assert rejections.likes.dead_letters() == []
+
+
 def test_discard_checks_the_version_on_the_server(client, rejections):
     rejections.reject("cache", "bob")
     listed = run_sync(read_writes(client, "posts"))

@@ -16,6 +16,7 @@ from fencepost.cli.doctor import doctor
 from fencepost.doctor import key_sizes, work
 from fencepost.doctor.deployment import check_servers
 from fencepost.doctor.eviction import assess, collect
+from fencepost.doctor.server import Node
 from fencepost.journal.stalls import LOCKED, record_stall
 from fencepost.likes import SqlLikes
 from fencepost.operations.discovery import Discovery
@@ -223,3 +224,10 @@ def test_fixes_name_the_step_that_keeps_the_data_and_the_writes(client, server_u
     client.command("CONFIG", "SET", "maxclients", 1)
     [refused] = check_servers(server_url, namespace)
     assert "maxclients" in refused.fix
+
+
+def test_empty_database_names_the_one_that_has_filled_the_server(client, server_url):
+    with Client.from_url(f"{server_url}?db=1", timeout=30) as other:
+        other.command("SET", "sessions", "x" * 1_000_000)
+    client.command("CONFIG", "SET", "maxmemory", "1mb")
+    assert "in db1" in run_sync(key_sizes.describe_other_keys(Node(client.port), client.namespace))

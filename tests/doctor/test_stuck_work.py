@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from sqlalchemy import create_engine, update
 
 from fencepost import Client, ServerError
-from fencepost._core.keys import lock_keys
+from fencepost._core.keys import job_keys, lock_keys
 from fencepost._core.port import run_sync
 from fencepost.cli import main
 from fencepost.doctor.deployment import check_servers
@@ -16,7 +16,7 @@ from fencepost.doctor.findings import Finding, make_report, symptom
 from fencepost.jobs import outbox, protocol
 from fencepost.jobs.cron import registry
 from fencepost.jobs.outbox import tables
-from fencepost.operations import locks
+from fencepost.operations import locks, queues
 from support.servers.valkey import ServerProcess
 from support.worlds.jobs import make_job
 from support.worlds.staged_queue import HOUR, StagedQueue
@@ -360,3 +360,11 @@ def test_explain_warns_before_the_only_value_is_invalidated(client, run):
     assert "need a working loader" in run("cache", "explain", "rates", "EUR").output
     run("cache", "invalidate", "rates", "EUR", "--soft")
     assert "loader may be failing" in run("cache", "explain", "rates", "EUR").output
+
+
+def test_namespace_of_a_polling_worker_is_named_once(client):
+    now_ms = run_sync(protocol.server_time_ms(client.port))
+    client.command("ZADD", job_keys("staging", "polled").alive, now_ms, "worker")
+    assert run_sync(queues.polling_namespaces(client, ["polled", "idle"])) == {
+        "polled": ["staging"]
+    }

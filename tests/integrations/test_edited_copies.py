@@ -126,6 +126,15 @@ def test_edit_can_be_merged_after_a_savepoint(sessions, copy):
         assert session.get(User, 1).name == "Anna"
 
 
+def test_rollback_to_a_savepoint_does_not_excuse_an_earlier_edit(sessions, copy):
+    with sessions() as session:
+        (user := copy()).name = "Anna"
+        session.begin_nested().rollback()
+        with raises():
+            session.commit()
+    assert user.name == "Anna"
+
+
 def test_scoped_session_answers_only_for_the_edits_of_its_request(sessions, copy):
     scoped = orm.scoped_session(sessions)
     remove = scoped.remove  # A framework is given this before the first edit.

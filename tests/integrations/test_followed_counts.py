@@ -428,3 +428,16 @@ async def test_sync_script_beside_an_async_cache(site, database_url, server_url,
         await likes.preload(POSTS)
         site.click(1, 1, liked=False)
         assert await likes.status(1, 1) == LikeStatus(False, 501)
+
+
+@pytest.mark.essential  # No quick case runs on a database that needs this locking read.
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_count_includes_a_like_that_is_newer_than_the_snapshot(site, client):
+    with site.engine.begin() as connection:
+        connection.execute(sa.update(site.Post).values(count=2))
+    likes = attach(client, site)
+    with Session(site.engine) as session, session.begin():
+        assert session.scalar(sa.select(sa.func.count(site.Like.id))) == 4
+        site.click(1, 3)
+        like(site, 4)(session)  # The snapshot now has three rows of the post, and its count is 3.
+    assert counts(site, likes) == [4, 2]

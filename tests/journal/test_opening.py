@@ -9,8 +9,9 @@ from fencepost.journal.pairing.owner import Owner
 from fencepost.likes import LikeStatus, SqlLikes
 from fencepost.likes.protocol import marks
 from fencepost.likes.sql.schema.epochs import scope_of
+from fencepost.likes.store import Change, ItemBatch
 from fencepost.sql.fence import fences
-from support.worlds.likes import TABLES, add_item
+from support.worlds.likes import NEVER, TABLES, add_item, rows_of
 
 pytestmark = pytest.mark.anyio
 SHARDS = 4
@@ -184,3 +185,14 @@ async def test_only_a_wholly_committed_cache_omits_the_warning_of_a_loss(
     imitate_restart(admin, likes, empty=empty)
     await likes.status(1)
     assert ("may be lost" in caplog.text) == (call is not None)
+
+
+def test_like_that_a_later_epoch_has_overtaken_can_be_replayed(client, engine):
+    store = SqlLikes(engine, **TABLES)
+    likes = client.likes("posts", store=store, shards=1, flush_delay=NEVER, durability="behind")
+    likes.like(1, "ann")
+    shard_id = likes._shards[0].shard_id
+    assert store.raise_epoch(shard_id, 1, 2)  # Another server opens the shard, and saves a like.
+    store.commit(shard_id, 2, 1, [ItemBatch(1, True, (Change("bob", True, (2, 1)),))])
+    assert (likes.drain(60), rows_of(engine, 1)) == (0, {"bob"})
+    assert (likes.replay_dead_letters(), rows_of(engine, 1)) == (1, {"ann", "bob"})

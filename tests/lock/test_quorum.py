@@ -703,3 +703,8 @@ async def test_decorator_holds_or_refuses_a_wrapped_async_def(
     threads = open_quorum(three, "threads")
     with pytest.raises(Refused, match="use AsyncClient"):
         await threads.call(threads.lock("other", wait=60)(timed))
+
+
+def test_cluster_is_refused_even_as_the_only_server():
+    with ServerProcess(port=0) as server, pytest.raises(Refused, match="independent servers"):
+        Quorum([f"redis+cluster://127.0.0.1:{server.port}"])

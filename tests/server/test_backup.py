@@ -262,3 +262,16 @@ def test_backup_that_would_miss_external_data_is_rejected(data, variable):
     result = CliRunner(env=env).invoke(cli.backup, [str(data / "b.zip"), "--data", str(data)])
     assert result.exit_code == 1
     assert variable in result.output
+
+
+@pytest.mark.parametrize("databases", [[], ["app.sqlite3"]], ids=["without SQL", "with SQL"])
+def test_sql_part_is_offered_only_if_the_backup_has_one(tmp_path, monkeypatch, databases):
+    archive, names = tmp_path / "backup.zip", [backup_module.SNAPSHOT, *databases]
+    with zipfile.ZipFile(archive, "w") as files:
+        files.writestr(backup_module.MANIFEST, json.dumps({"format": 1, "files": names}))
+        for name in names:
+            files.writestr(name, "")
+    monkeypatch.setenv("FENCEPOST_SERVER", str(tmp_path / "missing"))
+    result = CliRunner().invoke(main, ["restore", str(archive), "--data", str(tmp_path / "data")])
+    assert "cannot read the Redis data" in result.output
+    assert ("--sql-only" in result.output) == bool(databases)

@@ -8,8 +8,8 @@ from datetime import timedelta
 import pytest
 
 from fencepost.cache import Loaded, NotModified
-from fencepost.cache.protocol import refresh
-from fencepost.errors import RefreshRejected, Refused
+from fencepost.cache.protocol import publish, refresh
+from fencepost.errors import OutcomeUnknown, RefreshRejected, Refused
 from fencepost.port import command
 from support.adapters.cache import Loader, Make, both_apis, put
 
@@ -165,3 +165,21 @@ async def test_set_many_skips_only_outdated_revisions(make):
     with pytest.raises(RefreshRejected):
         await api.set_many({"a": Loaded("old", revision=1), "b": "v"})
     assert await api.get_many(["a", "b"], pytest.fail) == {"a": "new", "b": "v"}
+
+
+def test_refresh_that_loses_its_lease_and_its_request_removes_the_old_entry(client, monkeypatch):
+    cache = client.cache("prices")
+    cache.set("k", "old")
+    run_all = publish.run_all
+
+    async def lose_the_publication(io, calls):
+        if calls[0].verb != "publish":
+            return await run_all(io, calls)
+        client.command("DEL", cache._context.keys("k").lease)  # As if it had expired meanwhile.
+        raise OutcomeUnknown("the connection was lost")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(publish, "run_all", lose_the_publication)
+        entry = cache.refresh("k", lambda: "new")
+    assert (entry.value, entry.published, entry.reason) == ("new", False, "unreachable")
+    assert cache.peek("k") is None

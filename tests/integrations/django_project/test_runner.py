@@ -3,10 +3,13 @@
 import os
 import subprocess
 import sys
+import unittest
 
 import pytest
 
 from fencepost import Client
+from fencepost.integrations.django import get_client
+from fencepost.testing.django import runner
 from support.servers.occupied import OccupiedServer
 from support.servers.valkey import ServerProcess
 
@@ -334,3 +337,16 @@ def test_child_of_a_worker_uses_the_tests_server_and_database(
         assert code == 0, output
         assert "Ran 1 test" in output
         assert server.damage() == []
+
+
+def test_each_test_of_a_suite_starts_with_an_empty_server(client, monkeypatch):
+    monkeypatch.setattr(runner, "_wrap_set_up_class", lambda: None)  # Its patch would stay.
+    loaded = []
+
+    def read_and_fill_the_cache():
+        loaded.append(get_client().cache("pages").get("k", lambda: len(loaded)))
+
+    suite = unittest.TestSuite(unittest.FunctionTestCase(read_and_fill_the_cache) for _ in range(2))
+    assert runner.FencepostRunner(verbosity=0).run_suite(suite).wasSuccessful()
+    assert loaded == [0, 1]
+    assert client.cache("pages").peek("k") is None

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fencepost import Refused
+from fencepost import Client, Refused
 from fencepost.jobs import Backoff, JobFailed, Retry, Snooze, TaskOptions
 from fencepost.jobs.encoding import record
 
@@ -367,3 +367,16 @@ def test_annotation_that_raises_stops_no_other_task(client):
     handle = queue.job(name="welcome")(lambda: "sent").send()
     queue.worker().run(burst=True)
     assert handle.result() == "sent"
+
+
+def test_sender_without_the_function_gets_the_result_as_plain_data(client, server_url):
+    queue = client.jobs("q")
+
+    @queue.job()
+    def price() -> object:
+        return Decimal("1.50")
+
+    with Client.from_url(server_url, namespace=client.namespace) as sender:
+        remote, own = sender.jobs("q").task("price").send(), price.send()
+        queue.worker().run(burst=True)
+        assert (remote.result(), own.result()) == ("1.50", Decimal("1.50"))
