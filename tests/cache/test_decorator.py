@@ -114,7 +114,7 @@ class Keyed:
 
 @pytest.mark.parametrize("value", [object(), Bare(), lambda: 1, iter([]), (object(),)])
 def test_argument_without_a_stable_identity_is_rejected(value: Any) -> None:
-    with pytest.raises(Refused, match=r"cannot be part of a key.*complete_key=True"):
+    with pytest.raises(Refused, match=r"cannot be part of a key.*ignore=$"):
         encode_exactly(value)
 
 
@@ -155,7 +155,7 @@ def test_templates() -> None:
     assert key_maker(fn, "{product_id}", complete=True)("42", "de") == "42"
     assert key_maker(fn, "{product_id}", complete=True)("") == "!"
     assert key_maker(fn, "p/{product_id}/{lang}")("a/b c") == "p/a%2F.b c/en"
-    assert key_maker(fn, lambda product_id, lang="en": "mine")(1) == "mine"
+    assert key_maker(fn, lambda product_id, lang="en": f"{lang}/{product_id}")(1) == "en/1"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The function that both releases cache."""
+"""The functions that both releases cache."""
 
 from dataclasses import dataclass
 
@@ -12,3 +12,7 @@ class Price:
 
 def price(product: int, region: str = "eu") -> Price:
     return Price(PRICES[product])
+
+
+def greeting(viewer) -> str:
+    return viewer.name if viewer else "guest"

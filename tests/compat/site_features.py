@@ -1,6 +1,8 @@
 """An application with a cache, write-behind, jobs and locks. It also runs on the last release."""
 
 import contextlib
+import inspect
+import types
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -9,7 +11,7 @@ import sqlalchemy as sa
 
 import fencepost
 from compat.calls import answer_calls
-from compat.prices import PRICES, Price, price
+from compat.prices import PRICES, Price, greeting, price
 from fencepost import Client
 from fencepost.jobs import Backoff, ConcurrencyLimit, outbox
 from fencepost.sql.gate import SqlGate
@@ -42,7 +44,11 @@ class Site:
 
         self.cached_price = client.cache("prices", beta=0).cached()(price)
         self.offers = client.cache("offers", beta=0)
-        self.offer = self.offers.cached(lambda product, region: f"offer:{product}")(price)
+        has_ignore = "ignore" in inspect.signature(self.offers.cached).parameters
+        upgrade = {"ignore": ["region"]} if has_ignore else {}
+        self.offer = self.offers.cached(lambda product, region: f"offer:{product}", **upgrade)(
+            price
+        )
         self.drafts = client.cache("drafts", shards=2)
         self.writer = self.drafts.behind(self._save, gate=self.gate)
         self.carts = client.cache("carts", type=Cart, shards=1)
@@ -114,6 +120,10 @@ class Site:
             self.offer.clear()
         else:
             self.offer.invalidate(product)
+
+    def greeting(self, name):
+        viewer = name and types.SimpleNamespace(name=name)
+        return self.offers.cached(lambda viewer: "greeting")(greeting)(viewer)
 
     def select_tenant(self, name):
         """Make this process a Django site for good."""

@@ -59,6 +59,11 @@ def test_changes_reach_the_results_of_a_key_function_in_both_releases(pair):
     assert offers(500) == [500] * 4
 
 
+def test_guest_gets_no_result_that_the_last_release_has_cached_for_a_user(processes, pair):
+    assert (processes.old.greeting("Ann"), processes.new.greeting(None)) == ("Ann", "guest")
+    assert processes.new.greeting("Bob") == "Bob"
+
+
 def test_last_release_reads_and_saves_an_unsaved_value_of_a_tenant(server_url, namespace, tmp_path):
     with started("compat.site_features") as own:
         for process in own.old, own.new:

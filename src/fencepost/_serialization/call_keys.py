@@ -165,10 +165,16 @@ def _encode_object(value: Any, encode: Callable[[Any], str], *, exact: bool) -> 
         return marker * (exact and not replaced_class(kind)) + encode(standard)
     if (address := address_text(value)) is not None:
         return f"!{_escape(address)}"
+    if callable(getattr(kind, "cursor", None)):
+        raise Refused(
+            f"a {kind.__qualname__} cannot be part of a key; if it is a driver's connection, name "
+            "its parameter in ignore=, and pass session= a function that returns a SourceView of "
+            "it, so that no uncommitted change is cached. Otherwise pass a key function"
+        )
     raise Refused(
         f"a {kind.__qualname__} cannot be part of a key; if the argument affects the result"
-        f"{_remedy(kind)}. If the argument has no effect on the result, pass a key template "
-        "that names all other arguments, and for anything but a session also complete_key=True"
+        f"{_remedy(kind)}. If it is a session, or has no effect on the result, name its "
+        "parameter in ignore="
     )
 
 

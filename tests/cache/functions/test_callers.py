@@ -1,31 +1,27 @@
 """A result reaches only the calls that it is right for, and ordinary programs get their hits."""
 
-import asyncio
 import functools
 import logging
 import subprocess
 import sys
 import threading
 import types
-from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI, Request, Response
-from fastapi.datastructures import QueryParams
 from fastapi.testclient import TestClient
 from sqlalchemy.orm import Session
 
 from fencepost import AsyncClient, Refused
-from fencepost.cache import Loaded, Missing, decorator
+from fencepost.cache import Missing, decorator
 from fencepost.cache.functions import codecs, inputs, keys
 from fencepost.cache.protocol import clear
 from fencepost.cache.scope import KeyScope
 from fencepost.cache.views.sessions.observers import LoadObserver
 from fencepost.local import LocalCache
-from support.until import until
 
 loads = []
 
@@ -60,143 +56,6 @@ def loaded(value):
 
 def price_in(session):
     return loaded(session.scalar(sa.text("SELECT price FROM product")))
-
-
-# Arguments that a key function does not use
-
-
-@dataclass
-class Page:
-    number: int
-
-
-class KeyMaker:
-    def __call__(self, query, page):
-        return f"search:{query}"
-
-    def method(self, query, page):
-        return f"search:{query}"
-
-
-def search(query, page) -> str:
-    return loaded(f"{query} {page}")
-
-
-KEY_FUNCTIONS = {
-    "lambda": lambda query, page: f"search:{query}",
-    "rest": lambda query, *rest, **named: f"search:{query}",
-    "partial": functools.partial(lambda prefix, query, page: f"{prefix}:{query}", "search"),
-    "object": KeyMaker(),
-    "method": KeyMaker().method,
-}
-
-
-@pytest.mark.parametrize("key", KEY_FUNCTIONS.values(), ids=KEY_FUNCTIONS)
-def test_unused_argument_keeps_results_apart(cache, caplog, key):
-    cached, pages = cache.cached(key)(search), [1, 2, "2", None, [1], Page(1), Page(2)]
-    assert [cached("a", page) for page in pages * 2] == [f"a {page}" for page in pages * 2]
-    assert len(loads) == len(pages)
-    assert caplog.text.count("complete_key=True") == 1
-    cached.invalidate("a", 1)
-    assert [cached("a", page) for page in pages] == loads[len(pages) :]
-
-
-def test_page_one_serves_page_two_without_the_digest(cache, monkeypatch):
-    monkeypatch.setattr(inputs, "of_data", lambda value: "")
-    cached = cache.cached(KEY_FUNCTIONS["lambda"])(search)
-    assert [cached("a", 1), cached("a", 2)] == ["a 1", "a 1"]
-
-
-def test_unused_variadic_arguments_keep_results_apart(cache):
-    @cache.cached(lambda *args, **kwargs: "search")
-    def find(*words, client=None, **filters):
-        return loaded([*words, filters.get("page")])
-
-    for _ in range(2):
-        assert [find("a"), find("b")] == [["a", None], ["b", None]]
-        assert find("a", page=2, other=object(), client=object()) == ["a", 2]
-    assert len(loads) == 3
-
-
-@pytest.mark.parametrize(
-    "key", [lambda query, **named: f"{query}:{named.get('sort')}", lambda *args, **named: args[0]]
-)
-def test_partly_used_variadic_arguments_keep_results_apart(cache, key):
-    cached = cache.cached(key)(lambda query, **named: loaded(named["page"]))
-    assert [cached("a", page=page) for page in (1, 2, 1, 2)] == [1, 2, 1, 2]
-    assert loads == [1, 2]
-
-
-def test_key_function_that_takes_all_arguments_as_one_gets_no_warning(cache, caplog):
-    cached = cache.cached(lambda *args: args[0])(search)
-    assert [cached("a", 1), cached("a", 2), caplog.text] == ["a 1", "a 2", ""]
-
-
-def test_unused_argument_neither_raises_nor_is_fetched(cache):
-    @dataclass
-    class Service:
-        client: object = field(init=False)
-
-    class Attributes(dict):
-        __getattr__ = dict.__getitem__
-
-    class Store(Mapping):
-        __getitem__ = __iter__ = __len__ = lambda *_: pytest.fail("the store was read")
-
-    cached = cache.cached(lambda _, number: "search")(lambda _, number: number)
-    assert [cached(each, 1) for each in (Service(), Store())] == [1, 1]
-    page = cache.cached(lambda query: "page")(lambda query: int(query["page"]))
-    for kind in Attributes, QueryParams:
-        assert [page(kind(page=number)) for number in (1, 2)] == [1, 2]
-
-
-@pytest.mark.anyio
-async def test_waiter_loads_for_itself_if_a_cancelled_load_alters_its_argument(
-    server_url, namespace
-):
-    started, may_end = asyncio.Event(), asyncio.Event()
-    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
-        cache = client.cache("notes")
-
-        @cache.cached(lambda notes: "notes")
-        async def count(notes: list) -> int:
-            started.set()
-            await may_end.wait()
-            notes.append("loaded")
-            return len(notes)
-
-        first = asyncio.create_task(count([]))
-        await started.wait()
-        second = asyncio.create_task(count([]))
-        await until(lambda: cache.stats()["misses"] == 2)
-        first.cancel()
-        await asyncio.wait([first])
-        may_end.set()
-        assert await second == 1
-
-
-@pytest.mark.parametrize(("complete_key", "most"), [(False, 65), (True, 1)])
-def test_request_id_cannot_fill_the_server(cache, client, namespace, complete_key, most):
-    cached = cache.cached(KEY_FUNCTIONS["lambda"], complete_key=complete_key)(search)
-    results = [cached("a", request) for request in range(150)]
-    assert results == [f"a {0 if complete_key else request}" for request in range(150)]
-    assert len(client.command("KEYS", f"*{namespace}:*:v")) <= most
-    assert [cached.entry("a", request).status for request in range(3)] == ["hit"] * 3
-
-
-def test_second_load_with_an_altered_argument_is_not_stored(cache):
-    @cache.cached(lambda filters: "search")
-    def find(filters):
-        return Loaded(filters.pop("page", 1), tags=["search"])  # A new tag repeats the load.
-
-    find({"page": 2})
-    assert find({"page": 2}) == 2
-
-
-def test_write_serves_calls_with_any_unused_argument(cache):
-    cached = cache.cached(KEY_FUNCTIONS["lambda"])(search)
-    cache.set(cached.key("a"), "written")
-    assert [cached("a", 1), cached("a", 2)] == ["written"] * 2
 
 
 # Sessions without a declaration
@@ -260,7 +119,7 @@ def answers_of(cache, change, key=None):
     app = FastAPI()
 
     @app.get("/")
-    @cache.cached(key, complete_key=True)
+    @cache.cached(key, ignore=["request", "response"])
     def route(request: Request, response: Response, page: int = 1) -> int | None:
         change(response)
         return loaded(page)
@@ -285,7 +144,7 @@ class Slotted:
     ids=["slots", "dict", "nested"],
 )
 def test_response_is_found_inside_a_dependency(cache, hold):
-    @cache.cached(lambda _, change: "page")
+    @cache.cached("page", ignore=["_", "change"])
     def route(_, change):
         change()
 
@@ -300,7 +159,7 @@ def test_dependency_may_hold_a_proxy_without_a_target(cache):
         def __dict__(self):
             raise LookupError("no request is active")
 
-    route = cache.cached(lambda service: "page")(lambda service: "loaded")
+    route = cache.cached("page", ignore=["service"])(lambda service: "loaded")
     assert route(types.SimpleNamespace(user=Proxy())) == "loaded"
 
 
@@ -315,16 +174,16 @@ def test_route_that_leaves_its_response_alone_gets_hits(cache, key):
     assert loads == [1]
 
 
-@pytest.mark.parametrize("key", [None, "page:{page}"])
-@pytest.mark.parametrize("kind", [Request, Response, Response | None])
-def test_request_or_response_is_refused_at_decoration(cache, key, kind):
-    def route(page: int, http: kind): ...
-
-    with pytest.raises(Refused, match=r"parameter 'http' .* complete_key=True"):
-        cache.cached(key)(route)
-
-
 # Tags and writes
+
+
+@dataclass
+class Page:
+    number: int
+
+
+def search(query, page) -> str:
+    return loaded(f"{query} {page}")
 
 
 def test_result_without_its_tag_is_not_cached(cache, caplog):
@@ -419,15 +278,15 @@ def test_write_behind_needs_a_session_that_has_no_annotation(client, databases):
 
 
 def test_untyped_session_gets_an_unsaved_value_without_the_check(client, databases, monkeypatch):
-    monkeypatch.setattr(keys.FunctionKeys, "lacks_untyped", lambda *_: False)
+    monkeypatch.setattr(keys.FunctionKeys, "lacks_database", lambda *_: False)
     cache = client.cache("behind", shards=1)
     cached = cache.cached(lambda session, product: f"price:{product}")(untyped_price)
     cache.behind(lambda batch: None, gate=None, auto_flush=False).set(cached.key(product=1), 60)
     assert prices_in(cached, databases) == [60, 60]
 
 
-def test_saved_value_may_omit_an_argument_that_has_no_annotation(cache, databases):
-    cached = cache.cached(lambda context, name: f"code:{name}")(lambda context, name: "loaded")
+def test_saved_value_may_omit_an_ignored_argument_that_has_no_annotation(cache, databases):
+    cached = cache.cached("code:{name}", ignore=["context"])(lambda context, name: "loaded")
     cache.set(cached.key(name="ann"), "written")
     assert cached(object(), "ann") == "written"
     with Session(databases[0]) as session:
@@ -560,7 +419,8 @@ def test_clear_fences_a_load_in_progress(cache):
 
 
 def test_clear_spares_a_value_that_replaces_a_result_during_it(cache, monkeypatch):
-    stocks, read_headers = cache.cached(lambda product: "stock")(stock), clear._read_headers
+    stocks = cache.cached(lambda product: "stock", ignore=["product"])(stock)
+    read_headers = clear._read_headers
 
     async def then_set(io, entries):
         found = await read_headers(io, entries)
@@ -610,8 +470,7 @@ def test_service_may_hold_loggers_caches_and_cached_properties(cache):
     rates = Rates()
     assert [rates.rate("EUR"), rates.rate("EUR"), Rates().rate("EUR"), loads] == [2, 2, 2, [2]]
     rates.account = "acme"
-    with pytest.raises(Refused, match="omits the parameter 'self'"):
-        rates.rate("EUR")
+    assert Rates.rate.entry(rates, "EUR").reason == "omitted_argument"
 
 
 @pytest.mark.parametrize(("is_checked", "expected"), [(True, [1, 2]), (False, [1, 1])])

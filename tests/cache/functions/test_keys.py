@@ -71,8 +71,7 @@ def test_template_may_omit_only_databases_classes_and_none(cache, wrap):
         loads = cache.stats()["loads"]
         assert (page(wrap(value), 1), cache.stats()["loads"]) == (1, loads)
     for value in DATA:
-        with pytest.raises(Refused, match="omits the parameter 'user'"):
-            page(wrap(value), 1)
+        assert page.entry(wrap(value), 1).reason == "omitted_argument"
 
 
 def test_complete_key_omits_an_argument_on_purpose(cache):
@@ -96,17 +95,17 @@ class Idle(SourceView):
         return False
 
 
-def test_connection_of_a_driver_needs_session_which_excuses_nothing_else(cache):
+def test_connection_of_a_driver_needs_session_which_excuses_nothing_else(cache, caplog):
     def price(db, id):
         return 49
 
     declared = cache.cached("declared:{id}", session=lambda db, id: db and Idle())(price)
     with closing(sqlite3.connect(":memory:")) as connection:
-        with pytest.raises(Refused, match="pass session="):
-            cache.cached("price:{id}")(price)(connection, 1)
-        assert declared(connection, 1) == declared(Repository(connection), 1) == 49
-    with pytest.raises(Refused, match="'db'"):
-        declared("tenant", 1)
+        assert not cache.cached("price:{id}")(price).entry(connection, 1).published
+        assert "pass session=" in caplog.text
+        assert declared.entry(connection, 1).published
+        assert declared.entry(Repository(connection), 2).published
+    assert declared.entry("tenant", 1).reason == "omitted_argument"
 
 
 def test_ambiguous_positional_arguments_are_refused(cache):

@@ -247,7 +247,7 @@ def test_invalidation_reaches_the_private_results_of_another_instance(api):
 
 
 def test_defaults_that_the_key_function_omits_distinguish_functions(client):
-    decorate = client.cache("c").cached(lambda id, table: f"row:{id}")
+    decorate = client.cache("c").cached(lambda id, table: f"row:{id}", ignore=["table"])
     assert [decorate(lambda id, table=table: table)(1) for table in "ab"] == ["a", "b"]
 
 
@@ -286,7 +286,7 @@ def test_container_that_the_function_changes_does_not_identify_it(open_client):
 @pytest.mark.parametrize("key", [lambda id, trace: id, lambda id, *_: id])
 def test_argument_that_the_key_function_ignores_is_not_copied(client, key):
     trace = []
-    client.cache("c").cached(key)(lambda id, trace: trace.append(id))(1, trace)
+    client.cache("c").cached(key, ignore=["trace"])(lambda id, trace: trace.append(id))(1, trace)
     assert trace == [1]
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import inspect
 import time
 from typing import Annotated
 
@@ -109,8 +110,12 @@ async def send_receipt(post):
         call_service("receipt", post)
 
 
+# The changelog's upgrade step adds this option, which 2.1.0 lacks.
+IGNORE = {"ignore": ["response"]} if "ignore" in inspect.signature(cache.cached).parameters else {}
+
+
 @app.post("/product")
-@cache.cached(lambda arguments, response: f"product:{arguments[0]}")
+@cache.cached(lambda arguments, response: f"product:{arguments[0]}", **IGNORE)
 async def product(arguments: Arguments, response: Response) -> dict[str, str]:
     response.status_code = 404
     return {"value": "There is no such product."}

@@ -80,6 +80,15 @@ def test_each_visitor_gets_their_own_result_and_one_invalidation_reaches_all(nat
 
 
 @each_state
+@pytest.mark.parametrize("key", [None, "page", lambda number: "page"])
+def test_ignored_argument_keeps_visitors_apart(native, select, names, key):
+    cached = native.cache("pages", beta=0).cached(key, ignore=["number"])(page)
+    found = [select(name)(cached)(number) for number, name in enumerate(names * 2)]
+    assert all(name in text for name, text in zip(names * 2, found, strict=True))
+    assert len(loads) == 2
+
+
+@each_state
 @pytest.mark.parametrize("is_complete", [True, False], ids=["complete key", "without the digest"])
 def test_visitors_share_one_result(native, monkeypatch, select, names, is_complete):
     if not is_complete:
