@@ -14,6 +14,7 @@ import functools
 import hashlib
 import inspect
 import ipaddress
+import operator
 import pathlib
 import pickle
 import re
@@ -38,6 +39,7 @@ _PRINTED: Final = (
     *(str, int, float, uuid.UUID, decimal.Decimal, pathlib.PurePath, Standard.date, datetime.time),
     *(ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network),
 )
+_MAX_LAYOUTS: Final = 256
 _TOO_DEEP: Final = "an argument is nested too deeply to be part of a key"
 _PRINTABLE_URLS: Final = ("httpx.URL", "starlette.datastructures.URL")  # str() hides no part.
 _UNORDERED_EQUALITY: Final[tuple[object, ...]] = (
@@ -285,7 +287,11 @@ class CallSignature:
         self._names = tuple(self.parameters)
         parameters = self.parameters.values()
         self._defaults = {p.name: p.default for p in parameters if p.default is not p.empty}
-        self._is_simple = all(p.kind is p.POSITIONAL_OR_KEYWORD for p in parameters)
+        self._default_values = tuple(self._defaults.values())
+        self.is_variadic = any(p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in parameters)
+        self._keyword_only = [p.name for p in parameters if p.kind is p.KEYWORD_ONLY]
+        self._layouts: dict[tuple[object, ...], Callable[[tuple[Any, ...]], Sequence[Any]]] = {}
+        """By a call's number of positional arguments and its keywords, what puts its values in order."""
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         """Bind a call and fill in its defaults."""
@@ -300,15 +306,40 @@ class CallSignature:
         """Return the value of every parameter, in the order of the signature."""
         if not kwargs and len(args) == self.arity:
             return args
-        if self._is_simple and len(args) < self.arity:  # This is several times faster than bind().
-            rest, given = self._names[len(args) :], {**self._defaults, **kwargs}
-            if kwargs.keys() <= {*rest} <= given.keys():
-                return [*args, *map(given.get, rest)]
-        return [*self.bind(args, kwargs).arguments.values()]
+        if self.is_variadic:
+            return [*self.bind(args, kwargs).arguments.values()]
+        form = (len(args), *kwargs)
+        if (arrange := self._layouts.get(form)) is None:
+            if len(self._layouts) >= _MAX_LAYOUTS:
+                self._layouts.clear()
+            self.bind(args, kwargs)  # It raises if the arguments do not fit.
+            sources = [*self._names[: len(args)], *kwargs, *self._defaults]
+            arrange = self._layouts[form] = _picker([*map(sources.index, self._names)])
+        return arrange((*args, *kwargs.values(), *self._default_values))
+
+    def apply[R](self, callback: Callable[..., R], values: Sequence[Any]) -> R:
+        """Call a function that takes the same parameters, with a result of ``values()``."""
+        if self.arity >= 0:
+            return callback(*values)
+        if self.is_variadic:
+            arguments: Any = dict(zip(self._names, values, strict=True))
+            bound = inspect.BoundArguments(self.signature, arguments)
+            return callback(*bound.args, **bound.kwargs)
+        split = -len(self._keyword_only)
+        return callback(
+            *values[:split], **dict(zip(self._keyword_only, values[split:], strict=True))
+        )
 
     def arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the value of every parameter by its name."""
         return dict(zip(self._names, self.values(args, kwargs), strict=True))
+
+
+def _picker(positions: list[int]) -> Callable[[tuple[Any, ...]], Sequence[Any]]:
+    """Return the function that picks items from a tuple. It gives a tuple even for one position."""
+    if len(positions) == 1:
+        return operator.itemgetter(slice(positions[0], positions[0] + 1))
+    return operator.itemgetter(*positions)
 
 
 class KeyTemplate:

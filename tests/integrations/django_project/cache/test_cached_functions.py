@@ -89,6 +89,13 @@ def test_ignored_argument_keeps_visitors_apart(native, select, names, key):
 
 
 @each_state
+def test_repeated_call_with_keywords_keeps_visitors_apart(native, select, names):
+    cached = native.cache("pages", beta=0).cached()(page)
+    found = [select(name)(cached)(number=1) for name in names * 2]
+    assert all(name in text for name, text in zip(names * 2, found, strict=True))
+
+
+@each_state
 @pytest.mark.parametrize("is_complete", [True, False], ids=["complete key", "without the digest"])
 def test_visitors_share_one_result(native, monkeypatch, select, names, is_complete):
     if not is_complete:
