@@ -48,6 +48,14 @@ class OutcomeUnknown(FencepostError):
     """
 
 
+class InvalidationLost(FencepostError):
+    """A ``with client:`` block has ended, and one of its invalidations may not have been applied.
+
+    The block has run to its end, so do not repeat it. The cache may serve the old entries until
+    they expire. Invalidate them again when the server is back.
+    """
+
+
 class Overloaded(FencepostError):
     """A limit that protects the server or the data source was reached.
 

@@ -35,7 +35,7 @@ from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost._core.services import Service, Stage, closed_error
 from fencepost._core.sync import SyncPort
-from fencepost.errors import Denied, FencepostError, OutcomeUnknown, Unavailable
+from fencepost.errors import Denied, FencepostError, InvalidationLost, OutcomeUnknown, Unavailable
 from fencepost.observe import Hook
 from fencepost.wire.address import Endpoint, endpoint_for_key, one_key_per_primary
 from fencepost.wire.options import WireOptions
@@ -248,7 +248,7 @@ class Health(Service, forks.PerProcess):
         """Raise for a lost invalidation, unless an exception that reports a failure is passing."""
         succeeds = passing is None or (isinstance(passing, SystemExit) and not passing.code)
         if self.loss and succeeds:
-            raise Unavailable(self.loss)
+            raise InvalidationLost(self.loss)
 
     @contextlib.contextmanager
     def if_interrupted(

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from fencepost import AsyncClient, Client, Unavailable
+from fencepost import AsyncClient, Client, InvalidationLost, Unavailable
 from fencepost.integrations.fastapi import lifespan
 
 
@@ -15,7 +15,7 @@ def down(tmp_path):
 
 
 def lost():
-    return pytest.raises(Unavailable, match="an invalidation was lost")
+    return pytest.raises(InvalidationLost, match="an invalidation was lost")
 
 
 def test_block_raises_once_it_has_closed(down):
@@ -24,6 +24,20 @@ def test_block_raises_once_it_has_closed(down):
     assert client.closed
     with client:  # A block that only reads loses nothing.
         assert client.cache("prices").get("lamp", lambda: 49) == 49
+
+
+def test_handler_that_retries_what_was_not_applied_stores_one_order(down):
+    orders = []
+
+    def handle():
+        for _ in range(2):
+            with contextlib.suppress(Unavailable), Client.from_url(**down) as client:
+                orders.append("lamp")
+                client.cache("pages").invalidate("orders")
+
+    with lost():
+        handle()
+    assert orders == ["lamp"]
 
 
 @pytest.mark.parametrize("code", [None, 0, 3])
