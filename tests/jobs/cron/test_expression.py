@@ -383,6 +383,30 @@ def test_parse_error_names_the_field(expression: str, why: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("fields", "corrected"),
+    [
+        ("* saturday", "* SAT"),
+        ("* Monday-Friday", "* MON-FRI"),
+        ("* tues,Weds,thurs,sundays", "* TUE,WED,THU,SUN"),
+        ("* Mo-Fr", "* MON-FRI"),
+        ("* friday#2,fridayL,SUNL", "* FRI#2,FRIL,SUNL"),
+        ("january,april,july *", "JAN,APR,JUL *"),
+        ("March-Sept/2 sunday", "MAR-SEP/2 SUN"),
+    ],
+)
+def test_long_name_gets_an_expression_that_runs(fields, corrected):
+    with pytest.raises(Refused, match=f"write '0 2 . {corrected.replace('*', '.')}'$"):
+        Cron(f"0 2 * {fields}")
+    assert Cron(f"0 2 * {corrected}").preview(1)
+
+
+@pytest.mark.parametrize("fields", ["* monthly", "ju *", "saturday *", "* weekend", "* sl"])
+def test_unknown_name_gets_no_guess(fields):
+    with pytest.raises(Refused, match=r"JAN-DEC.*SUN-SAT"):
+        Cron(f"0 2 * {fields}")
+
+
+@pytest.mark.parametrize(
     "tz", ["Mars/Olympus", "", "../etc/passwd", "/etc/localtime", "America", None]
 )
 def test_unknown_zones_are_refused(tz: str) -> None:

@@ -34,6 +34,10 @@ from fencepost.jobs.options import no_time_zone
 
 MAX_PREVIEW: Final = 100_000
 _WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
+_WEEKDAY_NAMES: Final = "SUNDAY MONDAY TUESDAY WEDNESDAY THURSDAY FRIDAY SATURDAY"
+_MONTH_NAMES: Final = (
+    "JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER"
+)
 _ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -46,7 +50,7 @@ _ALIASES: Final = {
 _FIELD_LENGTHS: Final = (60, 24, 31, 12, 7)
 _FIELDS: Final = (
     "the five fields are minute (0-59), hour (0-23), day of month (1 to the month's length), "
-    "month (1-12) and weekday (0-7), and a range must not end before it starts"
+    "month (1-12 or JAN-DEC) and weekday (0-7 or SUN-SAT), and a range must not end before it starts"
 )
 _DAY: Final = timedelta(days=1)
 _MINUTE: Final = timedelta(minutes=1)
@@ -60,6 +64,11 @@ def _for_cronsim(expression: str) -> str:
     fields = _ALIASES.get(expression, expression).upper().split()
     if len(fields) != len(_FIELD_LENGTHS):
         raise Refused(f"expected five fields, got {len(fields)}; for an interval, use every()")
+    corrected = [*fields[:3], _shorten(fields[3], _MONTH_NAMES), _shorten(fields[4], _WEEKDAY_NAMES)]
+    if corrected != fields:
+        raise Refused(
+            f"the name of a month or a weekday has three letters, so write {' '.join(corrected)!r}"
+        )
     for field, length in zip(fields, _FIELD_LENGTHS, strict=True):
         if any(int(step) > length for step in re.findall("/([0-9]+)", field)):
             raise Refused(
@@ -69,6 +78,19 @@ def _for_cronsim(expression: str) -> str:
     if re.search(r"\bLW?/|#0", " ".join(fields)):
         raise Refused("L and LW take no step, and an occurrence is from #1 to #5")
     return " ".join([*fields[:-1], ",".join(map(_weekday, fields[-1].split(",")))])
+
+
+def _shorten(field: str, names: str) -> str:
+    """Give each word that stands for one of ``names``, such as THURS or MONDAYS, its three letters."""
+
+    def shorten(word: re.Match[str]) -> str:
+        for suffix in ("", "S", "L"):
+            found = [name for name in names.split() if name.startswith(word[0].removesuffix(suffix))]
+            if len(found) == 1:
+                return found[0][:3] + ("L" if suffix == "L" else "")
+        return word[0]
+
+    return re.sub("[A-Z]{2,}", shorten, field)
 
 
 def _weekday(item: str) -> str:
