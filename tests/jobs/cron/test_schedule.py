@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -361,20 +363,63 @@ def test_skipped_and_missed_runs_are_logged(client: Client, caplog, hourly: str)
     assert caplog.text.count("schedule tidy skipped") == 2
 
 
-def test_late_schedule_is_logged_and_a_late_hook_is_refused(client, caplog):
+@pytest.mark.parametrize("has_other", [False, True])
+def test_schedule_that_is_declared_after_the_start_runs(client, monkeypatch, has_other):
+    monkeypatch.setattr("fencepost.jobs.cron.schedule.CHECK_INTERVAL", 3600)
+    monkeypatch.setattr(maintenance, "INTERVAL", 3600)
+    queue, ran = client.jobs("q"), []
+
+    def listed():
+        return [each.name for each in run_sync(registry.read(client.port, queue.binding.context))]
+
+    if has_other:
+        queue.cron("0 3 29 2 *", name="rare")(lambda: None)
+    with queue.worker():
+        queue.job(name="first")(lambda: None).send().result(wait=30)
+        queue.every(1, name="late")(lambda: ran.append(1))
+        until_sync(lambda: ran and "late" in listed())
+    assert not queue.tasks.schedule_listeners
+
+
+def test_burst_catches_up_on_a_schedule_that_its_job_declares(client, hourly):
+    earlier, queue, ran = client.jobs("mail"), client.jobs("mail"), []
+    earlier.cron(hourly, name="tidy")(lambda: None)
+    simulate_outage(client, earlier, 5)
+
+    @queue.job()
+    def import_module():
+        queue.cron(hourly, name="tidy")(lambda: ran.append(1))
+
+    import_module.send()
+    queue.worker().run(burst=True, signals=False)
+    assert ran == [1]
+
+
+APP = """
+from fencepost import Client
+queue = Client.from_url({!r}, namespace={!r}, timeout=30).jobs("q")
+
+@queue.on_startup
+def import_module():
+    queue.every(1, name="late")(lambda: None)
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no --processes")
+def test_schedule_that_only_a_child_process_declares_is_reported(server_url, namespace, tmp_path):
+    (tmp_path / "app.py").write_text(APP.format(server_url, namespace))
+    command = [sys.executable, "-m", "fencepost", "jobs", "work", "app:queue", "--burst"]
+    done = subprocess.run([*command, "--processes", "1"], cwd=tmp_path, capture_output=True)
+    assert b"schedule 'late' is declared in a child" in done.stderr
+
+
+def test_late_startup_hook_is_refused(client):
     queue = client.jobs("q")
     with queue.worker():
         until_sync(lambda: queue.tasks.schedulers)
-        late = queue.cron("0 3 29 2 *", name="late")(lambda: 7)
-        assert late.send().result(wait=30) == 7
         with pytest.raises(Refused, match="after its worker has started"):
             queue.on_startup(lambda: None)
-    errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-    assert len(errors) == 1
-    assert "schedule 'late' is declared after its worker has started" in errors[0]
     queue.on_startup(lambda: None)
-    queue.cron("0 3 29 2 *", name="timely")(lambda: None)
-    assert [schedule.name for schedule in queue.tasks.schedules] == ["timely"]
 
 
 def test_run_now_refuses_a_schedule_that_is_removed_between_its_reads(client, monkeypatch):

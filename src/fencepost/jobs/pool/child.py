@@ -29,6 +29,7 @@ from fencepost._libraries.asyncio import new_task
 from fencepost._libraries.atexit import run_exit_hooks
 from fencepost._libraries.queries import cancel_queries
 from fencepost.jobs.base import QueueBase
+from fencepost.jobs.cron.schedule import Schedule
 from fencepost.jobs.encoding.record import Unreadable, parse_header, unpack
 from fencepost.jobs.job import Job
 from fencepost.jobs.logs.log import log
@@ -66,6 +67,14 @@ def serve(
     main = MainThread(any(task.options.time_limit and not task._is_async for task in tasks))
     with deferred(), socket.socket(fileno=descriptor) as connection:
         main.run(_Child(queues, connection, main).run(metrics))
+
+
+def _report_schedule(schedule: Schedule) -> None:
+    log.warning(
+        "schedule %r is declared in a child of --processes, but only the main process runs "
+        "schedules; import its module before the worker starts (in Django, from an app's tasks.py)",
+        schedule.name,
+    )
 
 
 class _Child:
@@ -129,6 +138,7 @@ class _Child:
             self._metrics_thread.start()
 
     async def _start_queue(self, queue: int) -> None:
+        self._queues[queue].tasks.schedule_listeners.add(_report_schedule)
         self._executors[queue] = LocalExecutor(self._queues[queue].binding, 1, self._main)
         await self._executors[queue].start(lambda: None)
 

@@ -99,6 +99,7 @@ class WorkerLoop:
         self._reclaim_at = -math.inf
         self._announce_stop: Callable[[], None] = lambda: None
         self._confirmations: set[asyncio.Task[None]] = set()
+        self._background: dict[str, BackgroundTask] = {}
         self._failures = FailureLog(f"polling queue {queue.name!r}", log)
 
     # -- Start-up and shutdown
@@ -173,7 +174,17 @@ class WorkerLoop:
         for name, step in steps.items():
             failures = FailureLog(f"the {name} task of queue {self._queue.name!r}", log)
             task = BackgroundTask(f"fencepost-jobs-{name}", step, failure_log=failures)
-            await stack.enter_async_context(task)
+            self._background[name] = await stack.enter_async_context(task)
+        tasks.schedule_listeners.add(self._on_schedule)
+        stack.callback(tasks.schedule_listeners.discard, self._on_schedule)
+
+    def _on_schedule(self, _schedule: object) -> None:
+        """Start and list a schedule that any thread has just declared."""
+        if not self.burst:
+            self.maintenance.request_declaration()
+            with contextlib.suppress(RuntimeError):  # The event loop is closed.
+                self._loop.call_soon_threadsafe(self._background["scheduler"].wake)
+                self._loop.call_soon_threadsafe(self._background["maintenance"].wake)
 
     async def _close_renewer(self) -> None:
         try:
@@ -292,6 +303,8 @@ class WorkerLoop:
             self._stop_if_client_closed()
             if self.burst:
                 await self._run_once(self._release_held_jobs)
+                if self._scheduler.has_new_schedules:
+                    await self._run_once(self._scheduler.step)
             if self._restart:
                 self._restart.stop_if_due()
             # Set this before reading `isolation`, which other threads change.

@@ -62,6 +62,10 @@ class Maintenance:
         """Make the next step clean up, even if no job is left by then."""
         self._clean_at = 0.0
 
+    def request_declaration(self) -> None:
+        """Make the next step list the schedules for operators."""
+        self._publish_at = 0.0
+
     async def _maintain(self) -> bool:
         """Run the script, and return whether it has more to do."""
         queue, options = self._queue.context, self._queue.options
@@ -98,21 +102,33 @@ class Maintenance:
 
 
 class Scheduler:
-    """Runs the schedules of one queue, and adds its totals to ``counts``."""
+    """Runs the schedules of one queue, and adds its totals to ``counts``.
+
+    ``schedules`` may grow while the worker runs.
+    """
 
     def __init__(
         self, port: Port, queue: QueueContext, schedules: Sequence[Schedule], counts: Counter[str]
     ) -> None:
         self._port = port
         self._queue = queue
-        self._states = [ScheduleState(schedule) for schedule in schedules]
-        self._logs = [ThrottledLog(per_minute=1) for _ in schedules]
+        self._schedules = schedules
+        self._states: list[ScheduleState] = []
+        self._logs: list[ThrottledLog] = []
         self._counts = counts
 
-    async def step(self) -> float | None:
-        """Enqueue the due runs. Return the seconds until the next step, or None without schedules."""
+    @property
+    def has_new_schedules(self) -> bool:
+        """Whether a schedule was declared since the last step."""
+        return len(self._schedules) > len(self._states)
+
+    async def step(self) -> float:
+        """Enqueue the due runs, and return the seconds until the next step."""
+        for schedule in self._schedules[len(self._states) :]:
+            self._states.append(ScheduleState(schedule))
+            self._logs.append(ThrottledLog(per_minute=1))
         if not self._states:
-            return None
+            return math.inf
         try:
             return await enqueue_due(self._port, self._queue, self._states)
         finally:
