@@ -62,8 +62,8 @@ def simulate(
     The recommended size is the smallest that gets 90% of the largest size's hits. The recommended
     policy is s3fifo, unless another gains over one percentage point.
 
-    A table can use commas, semicolons or tabs. Its keys come from the column named "key", or from
-    --column, and its header must be the first row.
+    A table can use commas, semicolons, tabs, bars or spaces. Its keys come from the column named
+    "key", or from --column, and its header must be the first row.
     """
 
     def progress(policy: str, size: int) -> None:

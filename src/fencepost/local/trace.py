@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Final, Literal, cast
 
+from fencepost._core.text import brief
 from fencepost.errors import Refused
 from fencepost.observe import log
 
@@ -25,6 +26,8 @@ Format = Literal["text", "u32le", "csv"]
 _FORMATS: Final[dict[str, Format]] = {".u32le": "u32le", ".csv": "csv", ".tsv": "csv"}
 _DELIMITERS: Final = "\t;,"
 _DELIMITER: Final = re.compile(f"[{_DELIMITERS}]")
+_RULE: Final = re.compile(r"[ |+]*[-=]{3}[-=+| ]*\n?")  # SQL shells print one below the header.
+_ANY_SEPARATOR: Final = re.compile(rf"[{_DELIMITERS}|\s]")
 
 
 def read_trace(
@@ -38,11 +41,12 @@ def read_trace(
     Args:
         path: The file, optionally compressed as ``.gz`` or ``.xz``, or ``-`` for standard input.
         kind: ``text`` has one key per line, ``u32le`` has 4 bytes per key, and ``csv`` is a
-            delimited table. By default the file's name determines the format, and a first row
-            with a column named ``key`` marks a table.
+            table with tabs, semicolons, commas, bars or spaces between its columns. By default the
+            file's name determines the format, and a first row with a column named ``key`` marks a
+            table.
         column: The name of a table's key column, which is ``key`` by default. For a table without
             a header, its zero-based index.
-        warn: Receives a message about rows that have no key.
+        warn: Receives a message about rows that have no key, or may have been split wrongly.
 
     Raises:
         Refused: The file is empty or malformed, or lacks the column.
@@ -99,34 +103,52 @@ def _read_text(
     lines: Iterator[str], kind: Format | None, column: str | None, warn: Callable[[str], None]
 ) -> array[int]:
     first = next(filter(str.strip, lines), "")
-    lines = itertools.chain([first], lines)
-    names = [name.strip('" \n').casefold() for name in re.split(f"[{_DELIMITERS}|]", first)]
+    delimiter = _delimiter_of(first, column)
+    header = first.removeprefix("# ")  # NumPy and gnuplot write a header as a comment.
+    names = [name.strip().strip('"').casefold() for name in header.split(delimiter)]
+    keys: Iterator[str]
     if first and (kind == "csv" or (kind is None and len(names) > 1 and "key" in names)):
         kind = "csv"
-        keys = _read_column(lines, _delimiter_of(first, column), column, warn)
+        keys = _read_column(itertools.chain([header], lines), delimiter, column, warn)
     else:
-        keys = (line.rstrip("\n") for line in lines if line.strip())
+        has_header = kind is None and names == ["key"]
+        keys = filter(None, map(str.strip, itertools.chain([] if has_header else [first], lines)))
     ids: dict[str, int] = {}
     trace = array("Q", (ids.setdefault(key, len(ids)) for key in keys))
-    if kind is None and sum(1 for key in ids if _DELIMITER.search(key)) > len(ids) / 2:
+    if kind is None and sum(1 for key in ids if _ANY_SEPARATOR.search(key)) > len(ids) / 2:
         raise Refused(
-            "its lines look like a table; if it is one, remove any title above its header, and "
-            "choose the keys with --column. If each whole line is a key, pass --format text"
+            "its lines look like a table; if it is one, remove any title above its header, and pass "
+            "--column with the name of the keys' column, or its index from 0 if there is no header. "
+            "If each whole line is a key, pass --format text"
+        )
+    may_be_split_wrongly = delimiter != " " and (column or "").isdecimal() and "key" not in names
+    if may_be_split_wrongly and sum(" " in key for key in ids) > len(ids) / 2:
+        warn(
+            f"the columns were split at {delimiter!r}, which gives keys such as "
+            f"{brief(next(key for key in ids if ' ' in key))}; if spaces separate the columns, "
+            "save the keys' column as a file of its own"
         )
     return trace
 
 
 def _delimiter_of(first: str, column: str | None) -> str:
     """Return the delimiter of a table's first line. Beside another one, a comma is a decimal mark."""
-    bar = "" if (column or "").isdecimal() else "|"  # Without a header, it is part of a key.
-    unquoted = re.sub('"[^"]*"', "", first)
-    return next((each for each in _DELIMITERS + bar if each in unquoted), ",")
+    unquoted = re.sub('"[^"]*"', '""', first.strip(" \n"))
+    name = (column or "").strip()
+    # Without a header, a bar is part of a key, unless spaces surround it or no other column exists.
+    has_bars = not name.isdecimal() or " | " in unquoted or (name != "0" and " " not in unquoted)
+    has_spaces = unquoted.casefold() != name.casefold()  # One column may be named "cache key".
+    candidates = _DELIMITERS + "|" * has_bars + " " * has_spaces
+    return next((each for each in candidates if each in unquoted), ",")
 
 
 def _read_column(
     lines: Iterator[str], delimiter: str, column: str | None, warn: Callable[[str], None]
 ) -> Iterator[str]:
     """Yield the keys of a table, without its headers and blank rows."""
+    lines = itertools.filterfalse(_RULE.fullmatch, lines)
+    if delimiter == " ":
+        lines = map(str.strip, lines)
     reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True)
     rows = filter(any, ([cell.strip() for cell in row] for row in reader))
     first = next(rows, [])
@@ -147,6 +169,12 @@ def _read_column(
     has_header = not is_index or "key" in names
     missing = 0
     for row in itertools.chain([] if has_header else [first], rows):
+        if delimiter == " " and len(row) != len(first):  # Its key could be in any column.
+            raise Refused(
+                f"spaces split {row[:20]} into other columns than the first row, {first[:20]}; if "
+                "each whole line is a key, pass --format text. Otherwise remove any title or summary, "
+                "and put each value that is empty or contains a space in double quotes"
+            )
         if any(row[len(first) :]) or (len(first) == 1 and is_index and _DELIMITER.search(row[0])):
             raise Refused(
                 f"{row[:20]} has more columns than the first row; if that row is a title, remove it. "
