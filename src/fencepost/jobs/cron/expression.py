@@ -64,7 +64,11 @@ def _for_cronsim(expression: str) -> str:
     fields = _ALIASES.get(expression, expression).upper().split()
     if len(fields) != len(_FIELD_LENGTHS):
         raise Refused(f"expected five fields, got {len(fields)}; for an interval, use every()")
-    corrected = [*fields[:3], _shorten(fields[3], _MONTH_NAMES), _shorten(fields[4], _WEEKDAY_NAMES)]
+    corrected = [
+        *fields[:3],
+        _shorten(fields[3], _MONTH_NAMES),
+        _shorten(fields[4], _WEEKDAY_NAMES),
+    ]
     if corrected != fields:
         raise Refused(
             f"the name of a month or a weekday has three letters, so write {' '.join(corrected)!r}"
@@ -85,7 +89,9 @@ def _shorten(field: str, names: str) -> str:
 
     def shorten(word: re.Match[str]) -> str:
         for suffix in ("", "S", "L"):
-            found = [name for name in names.split() if name.startswith(word[0].removesuffix(suffix))]
+            found = [
+                name for name in names.split() if name.startswith(word[0].removesuffix(suffix))
+            ]
             if len(found) == 1:
                 return found[0][:3] + ("L" if suffix == "L" else "")
         return word[0]
