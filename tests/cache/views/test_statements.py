@@ -81,3 +81,29 @@ def test_standard_comments_and_strings_do_not_make_a_read_a_write():
             quotes=["'{}'", '1 AS "a{}"'],
         )
         assert not may_write(text), text
+
+
+@pytest.mark.parametrize(
+    ("line", "writes"),
+    [
+        ("SELECT '#';", False),
+        ("SET a = '#';", False),
+        ("--no;\n", False),
+        ("; --no", True),
+        ("/* ", True),
+        ("SET SELECT ", False),
+    ],
+)
+def test_script_of_megabytes_is_classified(line, writes):
+    """A scanner that searches the rest of the text for each line would need hours."""
+    script = line * 200_000
+    assert may_write(script) is writes
+    assert statements.boundary_of(script) is None
+    assert statements.may_read(f"SET {script} FROM (VALUES (1)) AS v(n) ORDER BY n") is (
+        "SELECT" in line
+    )
+
+
+@pytest.mark.parametrize("comment", ["--a; SELECT\n", "--a;\n", "/*#; SELECT */", "--a; --b;\n"])
+def test_semicolon_in_a_comment_hides_no_write(comment):
+    assert may_write(f"{comment}UPDATE t SET a = 1")
