@@ -1,5 +1,6 @@
 """A transaction that SQL text begins in autocommit mode counts like any other."""
 
+import asyncio
 import contextvars
 import subprocess
 import sys
@@ -51,6 +52,61 @@ def test_control_that_overlooks_the_text(client, postgres_url, monkeypatch):
     monkeypatch.setattr(adapter.drivers, "has_transaction", lambda _: False)
     with create_shop(postgres_url).connect() as user:
         assert prices_after(user, client.cache("prices"), "ROLLBACK")[0] == 59
+
+
+HIDDEN_BEGINS = {
+    "sqlite": "SAVEPOINT first",
+    "postgresql": "/* /* nested */ */ BEGIN",
+    "mysql": "# import\nBEGIN",
+}
+DRIVERS = {
+    "sqlite": ["pysqlite", "aiosqlite"],
+    "postgres": ["psycopg", "psycopg2", "pg8000", "psycopg_async", "asyncpg"],
+    "mariadb": ["pymysql", "mysqlconnector", "aiomysql"],
+}
+
+
+def run_with_driver(url, driver, work):
+    """Call ``work`` with a sync connection in autocommit mode, also for an async driver."""
+    url = url.set(drivername=f"{url.get_backend_name()}+{driver}")
+    if driver == "pg8000":
+        url = url.set(query={"unix_sock": f"{url.query['host']}/.s.PGSQL.5432"})
+    options = {"isolation_level": "AUTOCOMMIT", "poolclass": sa.NullPool}
+
+    async def run_async():
+        async with create_async_engine(url, **options).connect() as connection:
+            return await connection.run_sync(work)
+
+    if url.get_dialect().is_async:
+        return asyncio.run(run_async())
+    with sa.create_engine(url, **options).connect() as connection:
+        return work(connection)
+
+
+@pytest.mark.parametrize(("end", "price"), [("COMMIT", 59), ("ROLLBACK", 49)])
+@pytest.mark.parametrize("loads", [True, False])
+@pytest.mark.parametrize(
+    ("database_url", "driver"),
+    [(database, driver) for database in DRIVERS for driver in DRIVERS[database]],
+    indirect=["database_url"],
+)
+def test_driver_shows_a_begin_that_the_text_hides(client, database_url, driver, loads, end, price):
+    cache, url = client.cache("prices"), create_shop(database_url).url
+    begin = HIDDEN_BEGINS[url.get_backend_name().replace("mariadb", "mysql")]
+    assert boundary_of(begin) is None
+
+    def work(user):
+        user.exec_driver_sql(begin)
+        user.execute(CHANGE)
+        if loads:
+            assert cache.get("own", lambda: user.scalar(PRICE)) == 59
+        cache.invalidate("visited")
+        contextvars.Context().run(cache.get, "visited", lambda: "old")
+        user.execute(sa.text(end))
+        return [cache.get(key, lambda: user.scalar(PRICE)) for key in ("own", "visited")]
+
+    assert run_with_driver(url, driver, work) == [price, price]
+    assert cache.peek("own").value == price
 
 
 def test_transaction_that_the_driver_begins_is_seen(client, postgres_url):

@@ -65,6 +65,7 @@ NAMES = {
     "pg8000.core:_make_socket": "resp",
     "pg8000.dbapi:Connection": "_in_transaction",
     "pymysql.connections:Connection": "_result _rfile _sock server_status",
+    "pymysql.connections:MySQLResult": "has_next",
     "sqlalchemy.dialects.postgresql.asyncpg": "_prepared_statement_cache",
     "sqlalchemy.dialects.postgresql.dml": "inferred_target_elements update_values_to_set",
     "sqlalchemy.engine.base:Connection": "_trans_context_manager",

@@ -2,7 +2,6 @@
 
 # ruff: noqa: SLF001
 
-import contextlib
 import traceback
 from typing import Any, Final
 
@@ -17,15 +16,20 @@ def mysql_connector_autocommit(driver: Any) -> bool:
 
 def has_transaction(driver: Any) -> bool | None:
     """Return whether the server's last reply has shown an open transaction, or None if unknown."""
-    with contextlib.suppress(Exception):  # It is closed, or it does not tell.
+    try:
         if hasattr(driver, "is_in_transaction"):  # asyncpg
             return None if driver.is_closed() else bool(driver.is_in_transaction())
         if hasattr(driver, "in_transaction"):  # SQLite and mysql-connector
             return bool(driver.in_transaction)
         if hasattr(driver, "server_status"):  # PyMySQL and aiomysql
-            return bool(driver.server_status & 1)
+            # The flag lacks the later statements of a script until their results are read.
+            has_unread = driver._result is not None and driver._result.has_next
+            return None if has_unread else bool(driver.server_status & 1)
+        if hasattr(driver, "_in_transaction"):
+            return pg8000_in_transaction(driver)
         return _LIBPQ_STATES[driver.info.transaction_status]
-    return None
+    except Exception:  # It is closed, or it has no flag, like mysqlclient.
+        return None
 
 
 def has_failed_transaction(driver: Any) -> bool:
