@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import contextvars
 import dataclasses
 import threading
 from datetime import UTC, datetime, timedelta, timezone
@@ -18,58 +17,16 @@ from fencepost.port import run_sync
 from fencepost.testing import DueJobs
 from support.explore import mutate
 from support.until import until_sync
+from support.worlds import held_jobs
+from support.worlds.held_jobs import WRITE, Site, elsewhere, same
 
-WRITE = sa.text("INSERT INTO notes VALUES (1)")
+database = held_jobs.database
+writing = held_jobs.writing
 
 
 @pytest.fixture(autouse=True)
 def long_hold(monkeypatch):
     monkeypatch.setattr(holding, "HOLD_MS", 600_000)
-
-
-@pytest.fixture
-def database(sqlite_url):
-    engine = sa.create_engine(sqlite_url)
-    with engine.begin() as connection:
-        connection.execute(sa.text("CREATE TABLE notes (id INTEGER)"))
-    yield engine
-    engine.dispose()
-
-
-@pytest.fixture
-def writing(database):
-    @contextlib.contextmanager
-    def block(engine=database):
-        with engine.begin() as connection:
-            connection.execute(WRITE)
-            yield connection
-
-    return block
-
-
-class Site:
-    def __init__(self, client, **options):
-        self.queue = client.jobs("q")
-        self.ran = []
-        self.task = self.queue.job(name="index", **options)(lambda n: self.ran.append(n))
-
-    def work(self):
-        self.queue.worker(concurrency=1).run(burst=True, signals=False)
-        return self.ran
-
-    def work_elsewhere(self):
-        """Run the due jobs as another process would, which knows none of the holds."""
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(holding, "_open", {})
-            return elsewhere(self.work)
-
-
-def elsewhere(function, *args):
-    return contextvars.Context().run(function, *args)
-
-
-def same(n):
-    return n
 
 
 @pytest.mark.parametrize("options", [{}, {"key": same}, {"concurrency": 1}])
