@@ -10,7 +10,9 @@ import pytest
 
 from support.releases import PREVIOUS_RELEASE, ROOT, release_tree
 
-UPGRADE_STEPS = {}
+UPGRADE_STEPS = {
+    "You call `forget_item()`": (r"\bforget_item\b", "delete_item"),
+}
 """Maps the start of a row in the changelog to its edit, as a pattern and a replacement."""
 
 

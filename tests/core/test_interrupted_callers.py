@@ -276,7 +276,7 @@ def deleted_item(site, n):
     def other():
         until_sync(lambda: not (is_deleted and site.likes.status_many([n], 1)), "it is uncached")
 
-    return Round(partial(site.likes.forget_item, n, remove), other, None)
+    return Round(partial(site.likes.delete_item, n, remove), other, None)
 
 
 def wait_for_replicas(site, n):

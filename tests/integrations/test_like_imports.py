@@ -187,9 +187,9 @@ def test_deletion_waits_for_an_open_edit_without_a_deadlock(site, client, model,
 
 
 @on_postgres
-def test_forget_item_waits_for_an_open_edit_without_holding_the_item(site, client):
+def test_delete_item_waits_for_an_open_edit_without_holding_the_item(site, client):
     likes = attach(client, site)
-    delete_beside_edit(site, "Post", "deletes", lambda: likes.forget_item(1))
+    delete_beside_edit(site, "Post", "deletes", lambda: likes.delete_item(1))
     assert not site.rows()
 
 

@@ -279,7 +279,7 @@ def test_own_statements_are_not_followed(site, client, session, invalidated):
         likes.like(post, user)
     likes.unlike(1, 1)
     likes.forget_user(2)
-    likes.forget_item(2)
+    likes.delete_item(2)
     assert invalidated == []
     session.delete(session.get(site.User, 4))
     session.commit()

@@ -135,7 +135,7 @@ async def test_restore_detected_in_one_shard_discards_all_shards(open_likes, eng
     add_item(engine, 2)
     with restored_afterwards(engine):
         await before.like(1, "ann", durability="committed")
-        await before.forget_item(2)
+        await before.delete_item(2)
         for item in items[2:]:
             add_item(engine, item)
         await before.status_many(items)
@@ -192,7 +192,7 @@ async def test_newer_journal_format_is_rejected_and_left_untouched(
         lambda: likes.likers(1),
         lambda: likes.liked_by("ann", pending=True),
         lambda: likes.invalidate(1),
-        lambda: likes.forget_item(1),
+        lambda: likes.delete_item(1),
         lambda: likes.forget_user("ann"),
     ):
         with pytest.raises(ConfigMismatch, match="format '3'"):

@@ -197,7 +197,7 @@ class Campus:
 
         async def remove() -> None:
             if await run_in_threadpool(table.get, activity_id) is not None:
-                await self.likes.forget_item(activity_id, remove_row)
+                await self.likes.delete_item(activity_id, remove_row)
             else:
                 # Clean up after an interrupted deletion. This is safe because ids are never
                 # reused.

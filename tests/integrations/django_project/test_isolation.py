@@ -54,7 +54,7 @@ def test_likes_work_in_a_test_case_and_leave_the_site_alone():
             assert likes.likers(self.post.pk).items == [self.bob.pk]
             assert not likes.repair().differences
             assert likes.forget_user(self.bob.pk) == 2
-            likes.forget_item(self.post.pk)
+            likes.delete_item(self.post.pk)
             assert likes.status_many([self.post.pk]) == {}
 
         test_second = test_first

@@ -107,13 +107,13 @@ def committed_and_failed_clicks(check):
         check.offline.like(2, DEE)
 
 
-@LIKES.case("forget_item", "forget_user")
+@LIKES.case("delete_item", "forget_user")
 def forgetting(check):
     check.preload()
     check.do("like", 1, DEE)
     check.do("like", 3, CY)
     check.do("like", 4, BOB)
-    check.do("forget_item", 1)
+    check.do("delete_item", 1)
     expect("backlog()", check.cache.backlog().items, 2)
     with pytest.raises(UnknownItem):
         check.cache.like(1, ANN)
@@ -132,7 +132,7 @@ def deletions_through_the_orm(check):
     check.site.delete(items=[4], users=[CY], commit=False)
     check.statuses(check.cache, "after a rollback")
     check.site.delete(items=[3])
-    check.model.forget_item(3)
+    check.model.delete_item(3)
     users = [ANN, BOB, DEE]  # Two of them like item 1, and one has a row of another kind.
     check.site.delete(users=users)
     for user in users:

@@ -81,7 +81,7 @@ class Model:
             self.unlike(item, user, durability="committed")
         return len(items)
 
-    def forget_item(self, item):
+    def delete_item(self, item):
         self.items.remove(item)
         self.pending = {pair: liked for pair, liked in self.pending.items() if pair[0] != item}
         self._delete(row for row in self.rows if row.item == item)

@@ -130,13 +130,13 @@ def committed_and_failed_clicks(check):
         check.offline.react(1, BOB, check.down)
 
 
-@REACTIONS.case("forget_item", "forget_user")
+@REACTIONS.case("delete_item", "forget_user")
 def forgetting(check):
     check.preload()
     check.do("react", 3, CY, check.up)
     check.do("react", 4, BOB, check.up)
     check.do("unreact", 2, BOB, check.up)  # His downvote remains under this pending removal.
-    check.do("forget_item", 3)
+    check.do("delete_item", 3)
     with pytest.raises(UnknownItem):
         check.cache.react(3, ANN, check.up)
     check.do("forget_user", BOB)
@@ -152,7 +152,7 @@ def deletions_through_the_orm(check):
     check.site.delete(items=[4], users=[CY], commit=False)
     check.statuses(check.cache, "after a rollback")
     check.site.delete(items=[3])
-    check.model.forget_item(3)
+    check.model.delete_item(3)
     check.site.delete(users=[ANN, BOB])
     check.model.delete_user(ANN)
     check.model.delete_user(BOB)

@@ -306,7 +306,7 @@ def deleted(**options: Any) -> Scenario:
 
 @explored(deep="cold warm")
 def forgotten(**options: Any) -> Scenario:
-    """The application calls ``forget_item``."""
+    """The application calls ``delete_item``."""
     w = LikesWorld(**options)
     return w.scenario(
         {"x": expiry()}, s=w.sets((1, 2, LIKE)), d=w.status(1), f=w.flush(), k=w.forget()

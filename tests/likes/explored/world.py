@@ -468,7 +468,7 @@ class LikesWorld:
         return work
 
     def forget(self, tries: int = 1, rejected: bool = False) -> Protocol:
-        """The application calls ``forget_item``. With ``rejected``, the SQL deletion fails."""
+        """The application calls ``delete_item``. With ``rejected``, the SQL deletion fails."""
 
         def remove() -> None:
             if rejected:
@@ -480,7 +480,7 @@ class LikesWorld:
             self.truth.state = self.truth.state._replace(forgotten=True)
 
         async def work(io: SimPort) -> None:
-            await retried(tries, lifecycle.forget_item, io, self.own(), "1", remove)
+            await retried(tries, lifecycle.delete_item, io, self.own(), "1", remove)
             await io.call(forgotten)
 
         return work

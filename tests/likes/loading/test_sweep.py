@@ -264,7 +264,7 @@ async def test_dropped_items_free_their_memory_at_once(open_likes):
     likes = open_likes()
     await likes.preload()
     await likes.invalidate(2)
-    await likes.forget_item(3)
+    await likes.delete_item(3)
     assert (await likes.usage()).items == 58
     await likes.invalidate_all()
     assert (await likes.usage()).memory == 0

@@ -215,7 +215,7 @@ def test_item_deleted_during_the_audit_is_not_a_difference(lab: Lab, pending: bo
     if pending:
         lab.like(item, "u2")
     play = lab.run("a.inspect", a=auditor(lab, item))
-    lab.do(lambda io: lifecycle.forget_item(io, lab.own(), str(item), None))
+    lab.do(lambda io: lifecycle.delete_item(io, lab.own(), str(item), None))
     play.run("a.*")
     assert play.result("a") == []
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 def forget(lab: Lab, item: int) -> Actor:
-    return lambda io: lifecycle.forget_item(io, lab.own(), str(item), None)
+    return lambda io: lifecycle.delete_item(io, lab.own(), str(item), None)
 
 
 def item_deleted(lab: Lab) -> None:

@@ -122,7 +122,7 @@ def test_shape_of_key(request, make_site, database, name):
     votes.react(1, 7, 1)
     assert votes.audit().differences == ()
     assert site.sql("SELECT id FROM reactions WHERE kind = 1") == [(last_id,)]
-    votes.forget_item(1)
+    votes.delete_item(1)
     up, down = [(1, 7, 1)], [(1, 7, -1)]
     assert calls == [(up, []), (down, up), ([], down), (up, []), ([], up)]
     assert site.rows() == set()

@@ -201,7 +201,7 @@ async def survive(failure, likes, admin, post):
     assert saved() == (everyone if failure.liked else set())
     assert not (await likes.backlog()).failure
     assert not (await likes.audit()).differences
-    await likes.forget_item(post)
+    await likes.delete_item(post)
 
 
 async def test_every_acknowledged_change_reaches_sql(database, server_url, namespace):

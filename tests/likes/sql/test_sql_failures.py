@@ -22,7 +22,7 @@ OPERATIONS = {
     "status_many": (lambda likes, item: likes.status_many([1, item], "bob"), BEFORE),
     "repair": (lambda likes, item: likes.repair(), BEFORE),
     "forget_user": (lambda likes, item: likes.forget_user("bob"), {"cy"}),
-    "forget_item": (lambda likes, item: likes.forget_item(item), set()),
+    "delete_item": (lambda likes, item: likes.delete_item(item), set()),
 }
 
 
@@ -97,7 +97,7 @@ async def test_deletion_rejected_by_a_constraint_changes_nothing(open_likes, eng
         )
     for remove in (None, lambda: delete_item(engine, item)):
         with pytest.raises(IntegrityError):
-            await likes.forget_item(item, remove)
+            await likes.delete_item(item, remove)
         assert await likes.status(item, "bob") == LikeStatus(True, 2)
     await likes.drain()
     assert (rows_of(engine, item), drifted(engine)) == (BEFORE, [])
@@ -112,7 +112,7 @@ async def test_deletion_that_commits_and_then_raises_is_completed(open_likes, en
         raise sqlite3.OperationalError("connection lost")
 
     with pytest.raises(sqlite3.OperationalError):
-        await likes.forget_item(item, remove)
+        await likes.delete_item(item, remove)
     with pytest.raises(UnknownItem):
         await likes.status(item)
     assert (await likes.backlog()).items == 0
@@ -124,7 +124,7 @@ async def test_redis_failure_after_the_deletion_is_an_unknown_outcome(open_likes
 
     monkeypatch.setattr(lifecycle, "discard", unreachable)
     with pytest.raises(OutcomeUnknown):
-        await open_likes().forget_item(1)
+        await open_likes().delete_item(1)
 
 
 async def test_unexpected_store_error_after_a_like_is_an_unknown_outcome(open_likes, engine):

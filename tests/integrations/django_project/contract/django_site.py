@@ -78,7 +78,7 @@ SETTINGS = {
 SETTINGS["generic_soft"] = SETTINGS["soft"] | {"MODEL": "contract.GenericSoft", **OF_POSTS}
 SETTINGS["generic_ballot"] = SETTINGS["ballot"] | {"MODEL": "contract.GenericBallot", **OF_POSTS}
 IN_VIEWS = {
-    *("like", "unlike", "set", "react", "unreact", "forget_item", "forget_user", "invalidate"),
+    *("like", "unlike", "set", "react", "unreact", "delete_item", "forget_user", "invalidate"),
     *("status", "status_many", "attach", "likers", "likers_many", "liked_by", "count_liked_by"),
     *("reactors", "reactors_many", "reacted_by", "count_reacted_by"),
 }

@@ -154,7 +154,7 @@ def test_saves_and_deletions_of_the_orm_get_no_idle_limit(request):
         request.addfinalizer(partial(signal.disconnect, record, Heart))
     Heart.objects.create(photo=photo, user="ann").delete()
     Heart.objects.create(photo=photo, user="bob")
-    get_likes("photos").forget_item(photo.pk)
+    get_likes("photos").delete_item(photo.pk)
     assert limits == [usual] * 4
 
 

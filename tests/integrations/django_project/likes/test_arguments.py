@@ -34,7 +34,7 @@ def test_sync_calls():
     assert likes.count_liked_by(ann) == 1
     assert likes.replay_dead_letters(post, ann) == likes.discard_dead_letters(post, ann) == 0
     assert likes.forget_user(ann) == 1
-    likes.forget_item(post)
+    likes.delete_item(post)
     assert not Post.objects.exists()
 
 

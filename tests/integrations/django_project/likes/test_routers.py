@@ -73,7 +73,7 @@ def test_calls_of_another_tenant_are_refused(set_up, is_async):
         ("liked_by", 1),
         ("attach", [post], None),
         ("forget_user", 1),
-        ("forget_item", 1),
+        ("delete_item", 1),
     ]:
         with pytest.raises(Refused, match=REFUSAL):
             call(*arguments)

@@ -145,7 +145,7 @@ def test_many_to_many_generic_vote_and_soft_deleted_models(site):
         2,
     )
     assert get_likes("images").status(image.pk).count == 1
-    get_likes("images").forget_item(image.pk)
+    get_likes("images").delete_item(image.pk)
     assert not site.Favorite.objects.exists()
 
 
@@ -162,7 +162,7 @@ def test_plain_field_can_hold_the_item(site, configure):
         assert likes.unlike(image.pk, "ann", durability="committed").count == 1
     assert [*site.Heart.objects.values_list("image_id", "username")] == [(str(image.pk), "bob")]
     item = image.pk
-    likes.forget_item(item)
+    likes.delete_item(item)
     assert (site.Heart.objects.count(), likes.status_many([item])) == (0, {})
 
 
@@ -249,7 +249,7 @@ def test_deleting_items_and_users_calls_the_hook_once_per_like(site):
         for user in (ann, bob):
             likes.like(story.pk, user)
     assert likes.drain(60) == 0
-    likes.forget_item(stories[3].pk)
+    likes.delete_item(stories[3].pk)
     stories[2].delete()
     assert site.totals() == [2, 2]
     site.committed.clear()

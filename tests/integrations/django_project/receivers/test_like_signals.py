@@ -31,8 +31,8 @@ def test_deleted_item_leaves_nothing_behind():
         Post.delete,
         lambda post: Post.objects.all().delete(),
         lambda post: post.author.delete(),
-        lambda post: likes.forget_item(post.pk),
-        transaction.atomic(lambda post: likes.forget_item(post.pk)),
+        lambda post: likes.delete_item(post.pk),
+        transaction.atomic(lambda post: likes.delete_item(post.pk)),
     ):
         post = liked_post([ann], [bob], author=Member.objects.create())
         pk = Comment.objects.create(post=post).post_id

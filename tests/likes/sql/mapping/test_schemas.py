@@ -152,7 +152,7 @@ def check_all_operations(likes: Likes, items: Sequence[Any], users: Sequence[Any
     assert read_all(lambda after: likes.liked_by(users[0], 1, after)) == {*items[1:]}
     assert likes.audit().differences == ()
     assert likes.forget_user(users[1]) == len(items)
-    likes.forget_item(items[1])
+    likes.delete_item(items[1])
     assert likes.audit().differences == ()
 
 

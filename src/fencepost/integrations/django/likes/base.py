@@ -123,7 +123,7 @@ class ModelCache(SyncLikesBase):
         user_id = self._ids.user(user)
         return super().discard_dead_letters(self._ids.item(item), user_id)
 
-    def forget_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
+    def delete_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
         """Delete an item's likes, and then delete the item as ``Model.delete()`` does.
 
         Args:
@@ -133,7 +133,7 @@ class ModelCache(SyncLikesBase):
         store = self._store
         item = store.item_id(store.item_key(self._ids.item(item)))
         if not store.in_transaction():
-            super().forget_item(item, remove)
+            super().delete_item(item, remove)
             return
         (remove or partial(store.remove_item, self._shards.home.shard_id, item))()
         like_deletions.after_commit(store.schema, partial(submit_deletions, self), items=[item])
@@ -206,9 +206,9 @@ class AsyncModelCache(AsyncLikesBase):
         user_id = await resolve(self._ids.user, user)
         return await super().discard_dead_letters(self._ids.item(item), user_id)
 
-    async def forget_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
+    async def delete_item(self, item: Item, remove: Callable[[], Any] | None = None) -> None:
         """Delete an item's likes, and then delete the item as ``Model.delete()`` or ``remove`` does."""
-        await super().forget_item(self._ids.item(item), remove)
+        await super().delete_item(self._ids.item(item), remove)
 
     async def forget_user(self, user: User) -> int:
         """Remove a user's likes and dead letters, but keep the user. Return the likes removed."""
