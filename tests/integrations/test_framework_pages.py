@@ -41,7 +41,7 @@ for number in {USERS}:
 """
 FASTAPI_ROUTE = """
 @app.post("/posts")
-async def add(session: Annotated[AsyncSession, Depends(get_session)]):
+async def add(session: Database):
     await publish(session, Post(id=2))
 """
 FLASK_TEST = """

@@ -8,7 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django import test
+from django.conf import settings
 from django.core.cache import cache
+from django.core.management import call_command
 from django.db import connection, transaction
 from redis.exceptions import LockError
 from sqlalchemy import create_engine, text
@@ -17,6 +19,8 @@ from sqlalchemy.orm import Session
 from fencepost import Refused
 from fencepost.integrations.django import get_async_client, get_client
 from fencepost.lock import transactions
+from integrations.django_project.forum.models import Post
+from support.examples import example, twice
 from support.until import until_sync
 
 LOCKS = {"native": lambda: get_client().lock("django::1:x"), "cache": lambda: cache.lock("x")}
@@ -131,3 +135,24 @@ def test_get_or_set_may_read_under_a_lock_that_was_taken_again(sqlite_url):
             with pytest.raises(Refused):
                 read()
     engine.dispose()
+
+
+@pytest.mark.parametrize("table", ["postgres_url", "mariadb_url"], indirect=True)
+def test_example_of_the_guards_admits_two_requests_in_turn(configure):
+    configure(FENCEPOST=settings.FENCEPOST | {"GUARDS": ["default"]})
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    Post.objects.create(pk=42)
+    code = example("django-guards.md", "pass_gate(").replace("state=", "title=")
+    before = []
+
+    def record(execute, sql, *details):
+        if sql.startswith("UPDATE") and "title" in sql:
+            before.append(Post.objects.get().title)
+        return execute(sql, *details)
+
+    def request():
+        with contextlib.closing(connection), connection.execute_wrapper(record):
+            exec(code, {"Invoice": Post, "transaction": transaction})
+
+    twice(request)
+    assert before == ["", "sent"]
