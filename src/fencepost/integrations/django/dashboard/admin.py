@@ -12,6 +12,7 @@ from django.urls import path, reverse, reverse_lazy
 from fencepost.dashboard.blocking import BlockingMonitor, Visit
 from fencepost.integrations.django.clients import get_client
 from fencepost.integrations.django.dashboard.models import Dashboard
+from fencepost.integrations.django.dashboard.tenants import in_tenant_schema
 
 __all__ = ["Dashboard", "DashboardAdmin"]
 
@@ -37,7 +38,15 @@ class DashboardAdmin(admin.ModelAdmin):
         """Return False, because the model has no rows."""
         return False
 
+    def has_module_permission(self, request: Any) -> bool:
+        """Return whether the admin's index links the dashboard. A tenant's index never does."""
+        return not in_tenant_schema() and bool(super().has_module_permission(request))
+
     def _respond(self, request: Any, page: str = "") -> Any:
+        if in_tenant_schema():  # A tenant's superuser has every permission.
+            raise PermissionDenied(
+                "The dashboard shows the jobs of all tenants, so it works only in the public schema."
+            )
         if not self.has_view_or_change_permission(request):
             raise PermissionDenied
         visit = Visit(
