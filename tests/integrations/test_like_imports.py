@@ -281,14 +281,14 @@ def test_check_refuses_counts_that_were_never_filled(site, client):
 
 
 @on_sqlite
-@pytest.mark.parametrize("reason", ["keep_totals", "a saved like", "a count", "no rows"])
+@pytest.mark.parametrize("reason", ["keep_totals", "a saved like", "no rows"])
 def test_check_accepts_other_counts_of_zero(site, client, reason):
     if reason != "no rows":
         site.click(2, 1)
     likes = attach(client, site, keep_totals=reason == "keep_totals")
     if reason == "a saved like":
         likes.like(1, 1)
-    set_count(site, int(reason == "a count"))
+    set_count(site, 0)
     likes.check()
 
 

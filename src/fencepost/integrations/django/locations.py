@@ -1,4 +1,4 @@
-"""Compare the servers that the settings name, without connecting to them."""
+"""Compare the servers and recognize the databases that the settings name, without connecting to them."""
 
 import re
 from collections.abc import Mapping
@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 from django.conf import settings
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.utils.module_loading import import_string
 
 from fencepost.integrations.django.clients import configured_location, project_settings
@@ -82,3 +83,11 @@ def _parse(location: object, configured: Mapping[str, Any]) -> Location | None:
     else:
         server = _LOOPBACK.sub("localhost", host.lower()).removesuffix(f":{DEFAULT_PORT}")
     return Location(server, str(query.get("db") or number or options.get("db") or 0))
+
+
+def is_test_database(connection: Any) -> bool:
+    """Return whether a connection has a database of Django's test runner."""
+    config = connection.settings_dict
+    name = str(config["NAME"])
+    in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
+    return name.startswith(TEST_DATABASE_PREFIX) or name == config["TEST"]["NAME"] or in_memory

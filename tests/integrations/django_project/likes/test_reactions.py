@@ -298,9 +298,9 @@ def test_database_check_names_a_collation_that_confuses_emoji(site, configure):
     run("ALTER TABLE qa_emoji MODIFY name VARCHAR(20) COLLATE utf8mb4_general_ci")
     run("ALTER TABLE qa_emoji ADD UNIQUE (answer_id, user_id, name)")
     (note,) = table_notes()
-    assert (note.id, note.level) == ("fencepost.I002", checks.INFO)
+    assert (note.id, note.level) == ("fencepost.E010", checks.ERROR)
     assert "utf8mb4_general_ci" in note.msg
-    assert "fencepost.I002" not in {each.id for each in checks.run_checks()}
+    assert "fencepost.E010" not in {each.id for each in checks.run_checks()}
     assert check_like_tables(["other"]) == []
     run("ALTER TABLE qa_emoji MODIFY name VARCHAR(20) COLLATE utf8mb4_bin")
     assert table_notes() == []

@@ -1,6 +1,6 @@
 """The likes and reactions that ``FENCEPOST["LIKES"]`` configures. They need the ``sql`` extra.
 
-``api`` has the classes, which share ``base``. ``store`` saves to ``tables``.
+``api`` has the classes, which share ``base``. ``store`` saves to ``tables``, and ``checks`` examines them.
 """
 
 from collections.abc import Callable

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Table, func, inspect, select, text, true
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.errors import Refused
-from fencepost.likes.sql.checks.audit import Drift, find_drift
+from fencepost.likes.sql.checks.audit import Drift, find_drift, find_unfilled
 from fencepost.likes.sql.mapping import charsets
 from fencepost.likes.sql.mapping.charsets import unsendable
 from fencepost.likes.sql.mapping.counts import may_hide_rows, qualified_name
@@ -28,7 +28,6 @@ from fencepost.sql.types import exact_collation
 
 type _Examine[T] = Callable[[Connection, LikeTables], Iterable[T]]
 log = logging.getLogger("fencepost.likes")
-_UNDEFINED_OPERATOR: Final = "42883"
 _SMALL_TABLE: Final = 10_000
 _MAX_SAMPLED_KINDS: Final = 200
 _CONFUSABLE: Final = ("👍", "🎉", "a", "A")
@@ -117,14 +116,19 @@ def write_problems(connection: Connection, tables: LikeTables, ids: Ids) -> list
 
 
 def require_right_answers(connection: Connection, tables: LikeTables) -> None:
-    """Raise ``Refused`` if the store would miss rows, count twice, or accept kinds that it cannot save."""
+    """Raise ``Refused`` for the first of the ``wrong_answers``."""
+    if faults := wrong_answers(connection, tables):
+        raise Refused(faults[0])
+
+
+def wrong_answers(connection: Connection, tables: LikeTables) -> list[str]:
+    """Describe why the store would miss rows, count twice, or accept kinds that it cannot save."""
     faults = [*examine(connection, tables)]
     if tables.kinds is not None:
         faults += _run(connection, tables, _KINDS)
     if tables.counts is not None and connection.dialect.name == "postgresql":
         faults += _run(connection, tables, [_examine_deferred_triggers])
-    if faults:
-        raise Refused(faults[0])
+    return faults
 
 
 def id_of_whole_table(connection: Connection, table: Table) -> object:
@@ -132,19 +136,11 @@ def id_of_whole_table(connection: Connection, table: Table) -> object:
     return connection.scalar(_WHOLE_TABLE, {"table": qualified_name(connection, table)})
 
 
-def require_unlocked(connection: Connection, tables: LikeTables) -> None:
-    """Fail after a second if a migration holds one of the tables. This needs a write transaction."""
-    dialects.limit_lock_waits(connection, 1.0, mysql_tables=True)
-    for column in (tables.item, tables.like_item):
-        connection.execute(select(column).limit(0))
-
-
 def setup_warnings(connection: Connection, tables: LikeTables) -> list[str]:
     """Return what ``check()`` logs about the tables' definitions, for Django's system checks."""
-    connection.execute(select(*tables.identity).limit(0))  # A missing table has no faults.
     tables.keys.read(connection, warn=False)
     missing_key = [] if tables.keys.known else [tables.keys.missing_key_warning("WHERE")]
-    return missing_key + _run(connection, tables, (*_SETUP, *_KINDS, _examine_user_collation))
+    return missing_key + _run(connection, tables, (*_SETUP, _examine_user_collation))
 
 
 def drift_warnings(connection: Connection, tables: LikeTables) -> list[str]:
@@ -160,6 +156,11 @@ def drift_without_scan(connection: Connection, tables: LikeTables) -> list[Drift
     if tables.keep_totals:
         return []
     return _run(connection, tables, [_find_cheap_drift])
+
+
+def unfilled_column(connection: Connection, tables: LikeTables) -> str | None:
+    """Return a count column that was never filled. Rows that cannot be read are no evidence."""
+    return next(iter(_run(connection, tables, [find_unfilled])), None)
 
 
 def _find_cheap_drift(connection: Connection, tables: LikeTables) -> list[Drift]:
@@ -209,20 +210,6 @@ def _read_keys(connection: Connection, tables: LikeTables) -> Iterable[str]:
     """Read the unique keys, which logs once if there is none."""
     tables.keys.read(connection)
     return ()
-
-
-def _examine_join(connection: Connection, tables: LikeTables) -> Iterator[str]:
-    """Warn if the declared types of the item columns are not those in the database."""
-    try:
-        connection.execute(select(tables.item).where(tables.of_item).limit(0))
-    except DBAPIError as error:
-        if failures.sqlstate(error) == _UNDEFINED_OPERATOR:
-            yield (
-                f"every read will fail, because the database cannot compare {tables.like_item} with "
-                f"{tables.item}; declare both with the types that their columns have. "
-                f"{failures.message(error)}"
-            )
-        raise
 
 
 def _examine_user_charset(connection: Connection, tables: LikeTables) -> Iterator[str]:
@@ -335,26 +322,34 @@ def _has_item_index(connection: Connection, tables: LikeTables) -> bool:
     return any(finds_item(index["column_names"]) for index in indexes)
 
 
-_SETUP: Final = (_examine_join, _examine_indexes, _examine_user_charset)
+_SETUP: Final = (_examine_indexes, _examine_user_charset)
 _KINDS: Final = (_examine_kind_charset, _examine_collation)
+
+
+def key_faults(connection: Connection, tables: LikeTables) -> Iterator[str]:
+    """Describe each unique key that would reject reactions which the store accepts."""
+    if (kinds := tables.kinds) is None:
+        return
+    if kinds.multiple and tables.keys.read(connection).one_kind:
+        yield (
+            f"a unique key of the table {tables.likes.name} allows one row per item and user; "
+            f"if a user may choose several kinds, add {kinds.column.name} to that key. Otherwise "
+            "remove multiple=True (MULTIPLE in Django)"
+        )
+    if kinds.removed is not None and _withdrawals_collide(connection, tables):
+        yield (
+            f"a unique key of the table {tables.likes.name} includes {kinds.column.name}, so it allows "
+            "only one withdrawn reaction per item and user; let on_unlike= (ON_UNLIKE in Django) write "
+            "None. Without on_unlike=, a withdrawal deletes its row"
+        )
 
 
 def check_kinds(connection: Connection, tables: LikeTables, ids: Ids) -> None:
     """Raise ``Refused`` if a store with kinds would accept reactions that it cannot save."""
-    if (kinds := tables.kinds) is None:
+    if tables.kinds is None:
         return
-    if kinds.multiple and tables.keys.read(connection).one_kind:
-        raise Refused(
-            f"a unique key of the table {tables.likes.name} allows one row per item and user; "
-            f"if a user may choose several kinds, add {kinds.column.name} to that key. Otherwise "
-            "remove multiple=True"
-        )
-    if kinds.removed is not None and _withdrawals_collide(connection, tables):
-        raise Refused(
-            f"a unique key of the table {tables.likes.name} includes {kinds.column.name}, so it allows "
-            "only one withdrawn reaction per item and user; let on_unlike= write None. Without "
-            "on_unlike=, a withdrawal deletes its row"
-        )
+    if fault := next(key_faults(connection, tables), None):
+        raise Refused(fault)
     for schema in extra_schemas(ids):
         if missing := schema.missing(connection):
             raise Refused(
@@ -378,13 +373,17 @@ def check_mysql_tables(connection: Connection, tables: LikeTables) -> None:
     Raises:
         Refused: A table uses a storage engine such as MyISAM.
     """
-    for table in (tables.items, tables.likes):
-        if engine := connection.scalar(_STORAGE_ENGINE, _location(connection, table)):
-            raise Refused(
-                f"the table {table.name} uses {engine}, which has no transactions; convert it to InnoDB"
-            )
+    if fault := next(engine_faults(connection, tables), None):
+        raise Refused(fault)
     for warning in _examine_user_collation(connection, tables):
         log.warning("%s", warning)
+
+
+def engine_faults(connection: Connection, tables: LikeTables) -> Iterator[str]:
+    """Describe each table of MySQL whose storage engine has no transactions."""
+    for table in (tables.items, tables.likes):
+        if engine := connection.scalar(_STORAGE_ENGINE, _location(connection, table)):
+            yield f"the table {table.name} uses {engine}, which has no transactions; convert it to InnoDB"
 
 
 def _location(connection: Connection, table: Table) -> dict[str, Any]:

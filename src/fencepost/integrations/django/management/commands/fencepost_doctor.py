@@ -8,17 +8,27 @@ from typing import Any
 from django.apps import apps
 from django.conf import settings
 from django.core.cache import caches
+from django.core.checks import Error
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections, router
 
-from fencepost import Client, FencepostError
+from fencepost import Client, FencepostError, Refused
 from fencepost._core.text import parse_duration, printable
 from fencepost.doctor.deployment import accepts_jobs, check_client, is_reachable
-from fencepost.doctor.findings import FEATURES, Finding, Level, make_report, with_options
+from fencepost.doctor.findings import (
+    FEATURES,
+    Finding,
+    Level,
+    has_danger,
+    make_report,
+    with_options,
+)
 from fencepost.integrations.django import clients
 from fencepost.integrations.django.apps import schemas_of
 from fencepost.integrations.django.checks import is_fencepost_backend
+from fencepost.integrations.django.orm.like_models import LikeModels
+from fencepost.integrations.django.orm.like_settings import database_of
 from fencepost.wire.address import Address
 
 
@@ -143,8 +153,29 @@ def _check_databases(
         found = check_database(
             get_engine(alias), own, client, names, max_late=max_late, can_deliver=can_deliver
         )
+        if not has_danger(found, "database") and all(each.check != "locked" for each in found):
+            found += _check_likes(alias)
         node = f"database {alias!r}" if len(needed) > 1 else ""
         findings += [replace(finding, node=node) for finding in found]
+    return findings
+
+
+def _check_likes(alias: str) -> list[Finding]:
+    """Report what ``check --database`` finds in the entries of ``LIKES`` that a database holds."""
+    findings = []
+    for name in clients.project_settings().get("LIKES", ()):
+        if database_of(name) != alias:
+            continue
+        from fencepost.integrations.django.likes import cache_of, checks  # They need the sql extra.
+
+        try:
+            cache_of(name)
+            messages = checks.examine(LikeModels(name), needs_tables=True)
+        except (ImproperlyConfigured, Refused) as error:
+            messages = [Error(f"LIKES[{name!r}] cannot be used: {error}")]
+        for message in messages:
+            level: Level = "danger" if message.is_serious() else "note"
+            findings.append(Finding(level, "likes", message.msg, message.hint or "", ("likes",)))
     return findings
 
 

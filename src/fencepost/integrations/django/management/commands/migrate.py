@@ -8,11 +8,10 @@ import sys
 from typing import Any
 
 from django.core.management import CommandError
-from django.db import connections
 from django.db.models.signals import post_migrate
 
-from fencepost.integrations.django.apps import is_test_database, tables_are_current
-from fencepost.integrations.django.checks import check_like_tables, unfilled_counts
+from fencepost.integrations.django.apps import tables_are_current
+from fencepost.integrations.django.checks import examine_like_tables, is_migrating
 from fencepost.integrations.django.management.replaced import replaced_command
 
 _Replaced: Any = replaced_command("migrate")
@@ -21,8 +20,13 @@ _Replaced: Any = replaced_command("migrate")
 class Command(_Replaced):
     """Extends the project's ``migrate`` command."""
 
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Run the command. Until the migrations have been applied, the like tables only give hints."""
+        with is_migrating.set(True):
+            return super().execute(*args, **options)
+
     def handle(self, *args: Any, **options: Any) -> Any:
-        """Migrate as usual, and then fail if like counts were never filled.
+        """Migrate as usual, and then fail if likes cannot be read or their counts were never filled.
 
         With ``--check``, also fail if fencepost's tables need a migration.
         """
@@ -37,10 +41,6 @@ class Command(_Replaced):
             output = super().handle(*args, **options)
         finally:
             post_migrate.disconnect(record)
-        if not options.get("skip_checks"):  # A migration may have imported totals, or added likes.
-            for note in check_like_tables(changed):
-                if not note.is_silenced():
-                    self.stderr.write(f"After migrating, {note}", self.style.WARNING)
         checks_all = options.get("check_unapplied") and not options.get("app_label")
         if checks_all and not tables_are_current(options["database"]):
             self.stderr.write(
@@ -48,9 +48,16 @@ class Command(_Replaced):
             )
             sys.exit(1)
         only_reports = options.get("plan") or options.get("check_unapplied") or options.get("prune")
-        # Each test run builds a new database, so no repair could reach it.
-        if only_reports or is_test_database(connections[options["database"]]):
-            return output
-        if unfilled := unfilled_counts(options["database"]):
-            raise CommandError("\n".join(unfilled))
+        if not only_reports:
+            # A migration may have imported totals, or added likes.
+            shows_hints = options["database"] in changed and not options.get("skip_checks")
+            self._examine_likes(options["database"], shows_hints)
         return output
+
+    def _examine_likes(self, database: str, shows_hints: bool) -> None:
+        messages = [each for each in examine_like_tables([database]) if not each.is_silenced()]
+        for message in messages:
+            if shows_hints and not message.is_serious():
+                self.stderr.write(f"After migrating, {message}", self.style.WARNING)
+        if errors := [str(each) for each in messages if each.is_serious()]:
+            raise CommandError("\n".join([*errors, "The migrations have been applied."]))
