@@ -147,6 +147,7 @@ def test_fault_is_a_hint_until_the_last_migration_has_left_it(site, add_migratio
     with pytest.raises(CommandError, match=r"(?s)E010.*The migrations have been applied"):
         migrate()
     assert_refused("one row per item")
+    migrate("qa")  # Another app's migration may follow.
     migrate("qa", "zero")  # A rollback must stay possible.
 
 

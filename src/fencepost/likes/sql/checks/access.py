@@ -131,6 +131,11 @@ def wrong_answers(connection: Connection, tables: LikeTables) -> list[str]:
     return faults
 
 
+def hiding_policies(connection: Connection, tables: LikeTables) -> list[str]:
+    """Describe each table whose policies hide rows, even if the other table is missing."""
+    return _run(connection, tables, [examine])
+
+
 def id_of_whole_table(connection: Connection, table: Table) -> object:
     """Return the id of a table on PostgreSQL, or None if the connection sees only a tenant's rows."""
     return connection.scalar(_WHOLE_TABLE, {"table": qualified_name(connection, table)})

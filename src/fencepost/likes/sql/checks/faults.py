@@ -43,6 +43,8 @@ def find_unreadable(connection: Connection, tables: LikeTables) -> Unreadable | 
     for table, query in queries.items():
         if (error := _rejection(connection, query)) is None:
             continue
+        if policies := access.hiding_policies(connection, tables):  # One may lack its setting.
+            return Unreadable(policies[0])
         if _rejection(connection, select(literal_column("1")).select_from(table)):
             problem = (
                 f"the table {table.name} is missing or closed to this role; if it is missing, create "

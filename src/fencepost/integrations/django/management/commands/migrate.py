@@ -7,7 +7,7 @@ Django runs its checks before it migrates, so this command examines the like tab
 import sys
 from typing import Any
 
-from django.core.management import CommandError
+from django.core.management.base import SystemCheckError
 from django.db.models.signals import post_migrate
 
 from fencepost.integrations.django.apps import tables_are_current
@@ -49,15 +49,21 @@ class Command(_Replaced):
             sys.exit(1)
         only_reports = options.get("plan") or options.get("check_unapplied") or options.get("prune")
         if not only_reports:
-            # A migration may have imported totals, or added likes.
-            shows_hints = options["database"] in changed and not options.get("skip_checks")
-            self._examine_likes(options["database"], shows_hints)
+            self._examine_likes(options, has_changed=options["database"] in changed)
         return output
 
-    def _examine_likes(self, database: str, shows_hints: bool) -> None:
-        messages = [each for each in examine_like_tables([database]) if not each.is_silenced()]
-        for message in messages:
-            if shows_hints and not message.is_serious():
+    def _examine_likes(self, options: dict[str, Any], *, has_changed: bool) -> None:
+        # A migration may have imported totals, or added likes.
+        shows_hints = has_changed and not options.get("skip_checks")
+        errors = []
+        for message in examine_like_tables([options["database"]]):
+            if message.is_silenced():
+                continue
+            # After the migrations of one app, those of another may still correct the tables.
+            may_be_corrected = options.get("app_label") and message.id == "fencepost.E010"
+            if message.is_serious() and not may_be_corrected:
+                errors.append(str(message))
+            elif message.is_serious() or shows_hints:
                 self.stderr.write(f"After migrating, {message}", self.style.WARNING)
-        if errors := [str(each) for each in messages if each.is_serious()]:
-            raise CommandError("\n".join([*errors, "The migrations have been applied."]))
+        if errors:
+            raise SystemCheckError("\n".join([*errors, "The migrations have been applied."]))
