@@ -47,6 +47,7 @@ likes.like(Post.objects.create(), user)
 likes.drain()
 for commits in (True, False):
     with transaction.atomic():
+        user.save()
         charge.enqueue(4711)
         mail.send_mail("Welcome", "", None, ["ann@example.test"])
         transaction.set_rollback(not commits)
@@ -88,7 +89,7 @@ def site(tmp_path, smtp):
     printed = [
         *blocks("django.md", "Use the cache")[:2],
         *blocks("django-tasks.md", "Run tasks")[:2],
-        blocks("django-tasks.md", "Send mail")[not has_mailers],
+        blocks("django-mail.md", "Send mail")[not has_mailers],
         *blocks("django-likes.md", "Use your existing models"),
         *blocks("django-likes.md", "Like a post and show a page"),
         *re.findall(r"```py\n# (?:mysite/settings|qa/models).*?```", votes, re.DOTALL),

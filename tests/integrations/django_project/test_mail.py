@@ -9,6 +9,8 @@ import io
 import json
 import logging
 import os
+import smtplib
+import socket
 import threading
 from unittest import mock
 
@@ -22,15 +24,24 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.mail.backends.base import BaseEmailBackend
 from django.core.mail.backends.smtp import EmailBackend
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connections, transaction
 from django.utils import timezone, translation
 from django.views.debug import ExceptionReporter
 
+from fencepost import Unavailable
 from fencepost.dashboard.blocking import BlockingMonitor, Visit
 from fencepost.integrations.django import get_client
-from fencepost.integrations.django.mail import QueuedBackend, backend, sealing
-from fencepost.integrations.django.tasks import framework
+from fencepost.integrations.django.mail import (
+    QueuedBackend,
+    backend,
+    checks,
+    delivery_report,
+    redaction,
+    sealing,
+)
+from fencepost.integrations.django.tasks import FencepostBackend, framework
 from fencepost.integrations.django.tasks.options import declared
+from integrations.django_project.forum import tasks
 from support.servers.smtp import SmtpServer
 from support.servers.valkey import ServerProcess
 
@@ -75,6 +86,11 @@ def sql(request, configure, connect_database, tmp_path):
     call_command("migrate", verbosity=0)
 
 
+def write(alias="default"):
+    with connections[alias].cursor() as cursor:
+        cursor.execute("CREATE TABLE IF NOT EXISTS notes (id int)")
+
+
 def queue():
     return framework.task_backends["default"].queue()
 
@@ -97,6 +113,7 @@ class Localized(mail.EmailMessage):
 @pytest.mark.parametrize("smtp", [True, False], ids=["mailers", "settings"], indirect=True)
 def test_mail_leaves_at_the_commit_in_the_requests_language(smtp, sql, work):
     with transaction.atomic():
+        write()
         with translation.override("fr"), timezone.override("Asia/Tokyo"):
             message = Localized(translation.gettext_lazy("Monday"), to=[ANN])
             assert message.send() == 1
@@ -107,6 +124,7 @@ def test_mail_leaves_at_the_commit_in_the_requests_language(smtp, sql, work):
         assert counts() == (0, 0)
     with transaction.atomic():
         send(BOB)
+        write()
         transaction.set_rollback(True)
     assert smtp.mails == []
     work()
@@ -232,12 +250,12 @@ class Reconnecting(EmailBackend):
 
 @pytest.mark.parametrize("kind", [Delegating, Reconnecting])
 def test_mail_stays_one_job_if_its_backend_has_its_own_connection(smtp, configure, work, kind):
-    from fencepost.integrations.django.mail import delivery
-
     deliver_through(configure, smtp, kind)
     smtp.replies = {BOB: "451 later", GONE: "550 unknown"}
     send(BOB, GONE)
-    with mock.patch.object(delivery, "enqueue") as enqueue:  # Each new job would split again.
+    with mock.patch.object(
+        FencepostBackend, "enqueue"
+    ) as enqueue:  # Each new job would split again.
         work()
     assert (enqueue.call_count, counts()) == (0, (1, 0))
     del smtp.replies[BOB]
@@ -259,13 +277,37 @@ class Timed(EmailBackend):
 
 
 @pytest.mark.parametrize(("timeout", "in_worker"), [(None, [30, 600]), (77, [77, 77])])
-def test_slow_server_has_ten_minutes_to_confirm(smtp, configure, work, timeout, in_worker):
+def test_worker_has_timeouts_even_if_the_mailer_has_none(smtp, configure, work, timeout, in_worker):
     deliver_through(configure, smtp, Timed, timeout=timeout)
     Timed.timeouts = []
     mail.EmailMessage(to=[ANN], attachments=[("big.pdf", os.urandom(2**20))]).send()
     send()
     work()
     assert Timed.timeouts == [timeout, timeout, *in_worker]
+
+
+@pytest.mark.parametrize("kind", [EmailBackend, Reconnecting])
+@pytest.mark.parametrize("is_control", [False, True], ids=["waits", "control"])
+def test_slow_confirmation_outlasts_the_mailers_timeout(
+    smtp, configure, work, monkeypatch, kind, is_control
+):
+    timeouts, getreply = {}, smtplib.SMTP.getreply
+
+    def record(connection):
+        timeout = connection.sock.gettimeout()
+        reply = getreply(connection)
+        timeouts[reply[1].decode()] = timeout
+        return reply
+
+    monkeypatch.setattr(smtplib.SMTP, "getreply", record)
+    if is_control:
+        monkeypatch.setattr("fencepost.integrations.django.mail.delivery._REPLY_TIMEOUT", 0)
+    deliver_through(configure, smtp, kind, timeout=77)
+    smtp.replies = {ANN: "250 known", "DATA": "250 stored", "QUIT": "221 bye"}
+    send()
+    work()
+    assert timeouts["stored"] == (77 if is_control else 600)
+    assert [timeouts[reply] for reply in ("known", "continue", "bye")] == [77] * 3
 
 
 def test_sites_backoff_does_not_shorten_the_retries(smtp, configure, work):
@@ -317,26 +359,111 @@ def test_error_report_needs_neither_a_commit_nor_a_worker(smtp, sql, configure):
     assert [each["Subject"] for each in smtp.seen] == ["[Django] Error"]
 
 
-@pytest.mark.parametrize("cause", ["size", "pickle", "script", "options", "tasks"])
-def test_caller_sends_at_the_commit_what_cannot_be_enqueued(smtp, sql, configure, cause):
+@pytest.mark.parametrize("cause", ["size", "pickle", "script", "options", "tasks", "queues"])
+def test_caller_sends_at_once_what_cannot_be_enqueued(smtp, sql, configure, cause):
     message = mail.EmailMessage(to=[ANN])
     if cause == "size":
-        message.attach("report.pdf", os.urandom(2**20), "application/pdf")
+        message.attach("report.pdf", os.urandom(800_000), "application/pdf")
     elif cause == "pickle":
         message.request = threading.Lock()
     elif cause == "script":
         message = type("Own", (mail.EmailMessage,), {"__module__": "__main__"})(to=[ANN])
     elif cause == "tasks":
         configure(TASKS={})
+    elif cause == "queues":
+        configure(TASKS={"default": {**settings.TASKS["default"], "QUEUES": ["batch", "fast"]}})
     connection = mail.get_connection(**{"timeout": 9} if cause == "options" else {})
-    for commits in (False, True):
+    with transaction.atomic():
+        write()
+        assert connection.send_messages([message]) == 1
+        assert smtp.recipients == [ANN]
+        smtp.replies["DATA"] = "451 later"
+        with pytest.raises(smtplib.SMTPDataError):
+            connection.send_messages([message])
+    assert len(smtp.seen) == 2
+
+
+def test_large_mail_is_logged_once_and_queued_after_the_advice(smtp, configure, work, caplog):
+    backend._warn_about_size.cache_clear()
+    message = mail.EmailMessage(to=[ANN], attachments=[("scan.pdf", os.urandom(800_000))])
+    message.send(), message.send()
+    [logged] = caplog.messages
+    assert "\"max_body\" in the OPTIONS of TASKS['default'] to 1.5 times" in logged
+    configure(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": {"max_body": 1_200_000}}})
+    message.send()
+    assert (len(smtp.mails), counts()) == (2, (1, 0))
+    work()
+    assert len(smtp.mails) == 3
+
+
+@pytest.mark.parametrize("in_savepoint", [False, True], ids=["transaction", "savepoint"])
+@pytest.mark.parametrize("writes", [None, "before", "after"])
+def test_rollback_drops_a_mail_only_after_a_write(smtp, sql, work, in_savepoint, writes):
+    with transaction.atomic() if in_savepoint else contextlib.nullcontext():
         with transaction.atomic():
-            message.to[:] = [ANN]
-            assert connection.send_messages([message]) == 1
-            message.to[:] = [BOB]
-            assert smtp.mails == []
-            transaction.set_rollback(not commits)
+            if writes == "before":
+                write()
+            connections["default"].cursor().execute("SELECT 1")
+            send(ANN), send(BOB)
+            tasks.echo.enqueue()  # Its row in the outbox is no write of the site's.
+            if writes == "after":
+                write()
+            transaction.set_rollback(True)
+        assert counts() == (0, 0) or not in_savepoint
+    assert counts() == (0 if writes else 2, 0)
+    work()
+    assert sorted(smtp.recipients) == ([] if writes else [ANN, BOB])
+
+
+def test_committed_mail_without_a_write_leaves_once(smtp, sql, work):
+    with transaction.atomic():
+        send()
+    work()
     assert smtp.recipients == [ANN]
+
+
+def test_mail_leaves_a_transaction_that_is_already_marked_for_a_rollback(smtp, sql, work):
+    with transaction.atomic():
+        transaction.set_rollback(True)
+        send()
+    work()
+    assert smtp.recipients == [ANN]
+
+
+@pytest.fixture
+def other_database(sql, tmp_path):
+    connections.settings["other"] = {**connections.settings["default"], "NAME": tmp_path / "other"}
+    yield
+    connections["other"].close()
+    del connections["other"], connections.settings["other"]
+
+
+@pytest.mark.parametrize("outer", ["default", "other"])
+@pytest.mark.parametrize("writes", [False, True])
+def test_write_on_any_database_counts(smtp, other_database, work, outer, writes):
+    inner = "other" if outer == "default" else "default"
+    with transaction.atomic(outer), transaction.atomic(inner):
+        send()
+        if writes:
+            write("other")
+        transaction.set_rollback(True, "default")
+    work()
+    assert smtp.recipients == ([] if writes else [ANN])
+
+
+def test_failure_after_a_rollback_does_not_replace_the_views_error(smtp, sql, monkeypatch, caplog):
+    smtp.replies["DATA"] = "451 later"
+
+    @transaction.atomic
+    def view():
+        send()
+        monkeypatch.setattr(FencepostBackend, "enqueue", mock.Mock(side_effect=Unavailable("down")))
+        raise PermissionError
+
+    with pytest.raises(PermissionError):
+        view()
+    assert len(smtp.seen) == 1
+    assert "SMTPDataError" in caplog.text
 
 
 def test_mail_arrives_if_redis_fails_before_the_commit(smtp, sql, configure, work):
@@ -410,7 +537,7 @@ def test_operators_see_recipients_and_no_content(smtp, work, caplog, monkeypatch
         page = visit.respond({**scope, "query_string": f"name=default&{query}".encode()}, b"")
         shown.append(page.body.decode())
         assert ANN in shown[-1]
-        assert code in shown[-1]
+        assert f"{code} ... is listed" in shown[-1]
     for record in caplog.records:  # An error report in HTML shows the variables of each frame.
         if record.exc_info:
             frames = ExceptionReporter(None, *record.exc_info).get_traceback_frames()
@@ -452,7 +579,8 @@ def provider(configure):
 
 
 @pytest.mark.parametrize(
-    ("status", "left"), [(200, (0, 0)), (429, (1, 0)), (503, (1, 0)), (400, (0, 1))]
+    ("status", "left"),
+    [(200, (0, 0)), (400, (0, 1)), *((status, (1, 0)) for status in (402, 420, 429, 503))],
 )
 def test_provider_gets_the_mails_attributes(provider, work, caplog, status, left):
     provider.status = status
@@ -492,7 +620,86 @@ def test_recipient_that_the_provider_refuses_is_dead(provider, work):
     provider.reply = {"ErrorCode": 406, "Message": text}
     send()
     work()
-    assert "AnymailRecipientsRefused" in jobs("dead", "default", "--json")
+    [dead] = queue().dead.list()
+    assert "AnymailRecipientsRefused: HTTP status 422" in dead.why
+    assert text in dead.why
+
+
+def test_provider_that_cannot_be_reached_is_named(provider, work):
+    provider.socket.shutdown(socket.SHUT_RDWR)
+    provider.shutdown()
+    send()
+    work()
+    assert "Connection refused" in jobs("list", "default", "--json")
+
+
+class Leaking(BaseEmailBackend):
+    def send_messages(self, messages):
+        cause = ConnectionRefusedError(111, "Connection refused") if self.has_cause else None
+        raise ValueError(f"invalid payload: {messages[0].body}") from cause
+
+
+@needs_mailers
+@pytest.mark.parametrize("has_cause", [False, True])
+def test_other_exception_shows_no_text_of_its_own(configure, work, has_cause):
+    Leaking.has_cause = has_cause
+    use_mailer(configure, f"{__name__}.Leaking")
+    send()
+    work()
+    [dead] = queue().dead.list()
+    assert "invalid payload" not in dead.why + dead.traceback
+    assert ("Connection refused" in dead.why) == has_cause
+
+
+@pytest.mark.parametrize(
+    ("reply", "shown"),
+    [
+        ("5.7.1 Rejected: the sender is not verified", None),
+        ("Address shop2024@example.test failed SPF and DKIM in us-east-1", None),
+        ('{"ErrorCode":406,"Message":"Inactive recipient"}', None),
+        ("Spam: IHR  BEFUND FÜR\nMai", "Spam: ..."),
+        ('{"Subject":"Ihr Befund f\\u00fcr Mai"}', '{"Subject":"..."}'),
+        ("Subject Ihr Befund für… is too long", "Subject ... ... ... is too long"),
+        ("=?utf-8?q?Ihr_Befund?= is invalid", "... is invalid"),
+        ("(https://site.test/a-b) and www.site.test are listed", "... and ... are listed"),
+        ("found 482913, 482 913, a1b2 and XKQPLM", "found ... ... ... ... and ..."),
+        ("found correcthorse", "found ..."),
+        ("near: the test was positive", "near: ... ... ... ..."),
+        ("a\x1b[2J\r\nb", "... b"),
+        ("bell\x07", "bell\\x07"),
+        (b"caf\xe9 is closed", "caf\ufffd is closed"),
+    ],
+)
+def test_reply_is_shown_without_the_mails_private_parts(reply, shown):
+    body = "Enter 482 913 or XKQPLM, and correcthorse. Your address is verified."
+    message = mail.EmailMultiAlternatives("Ihr Befund für Mai", body)
+    message.attach_alternative('<p style="top: 5.7em">The test was positive.</p>', "text/html")
+    assert redaction.redact(reply, message) == (shown or reply)
+
+
+@pytest.mark.parametrize("kind", [EmailBackend, FailingAfterwards])
+def test_reports_name_each_recipient_once(smtp, configure, work, kind):
+    reports = []
+
+    def receiver(task_result, **_):
+        if report := delivery_report(task_result):
+            log_id = report.message.extra_headers["X-Log-Id"]
+            reports.extend((log_id, each, report.is_delivered) for each in report.recipients)
+
+    deliver_through(configure, smtp, kind)
+    smtp.replies = {BOB: "451 later", GONE: "550 unknown"}
+    framework.signals.task_finished.connect(receiver)
+    try:
+        mail.EmailMessage(to=[f"Ann <{ANN}>", BOB, GONE], headers={"X-Log-Id": "7"}).send()
+        tasks.echo.enqueue()
+        work()
+        assert sorted(reports) == [("7", ANN, True), ("7", GONE, False)]
+        smtp.replies.clear()
+        queue().retry_now()
+        work()
+    finally:
+        framework.signals.task_finished.disconnect(receiver)
+    assert sorted(reports) == [("7", ANN, True), ("7", BOB, True), ("7", GONE, False)]
 
 
 @needs_mailers
@@ -512,9 +719,9 @@ def test_mail_survives_the_move_to_mailers(configure, work):
 )
 def test_invalid_mailer_fails_the_system_check(configure, options):
     use_mailer(configure, SMTP, host="127.0.0.1")
-    assert backend.check_mailers() == []
+    assert checks.check_mailers() == []
     configure(MAILERS={**settings.MAILERS, "default": {"BACKEND": QUEUED, "OPTIONS": options}})
-    assert "default" in backend.check_mailers()[0].msg
+    assert "default" in checks.check_mailers()[0].msg
 
 
 def test_backend_cannot_deliver_through_itself(configure):

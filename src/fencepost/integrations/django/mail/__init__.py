@@ -1,9 +1,10 @@
-"""An email backend that lets a worker deliver each mail through the site's real backend.
+"""An email backend that lets a worker deliver each mail through the site's real backend."""
 
-``backend`` decides when a mail leaves and who sends it. ``outgoing`` holds a mail and gives it to the
-real backend. ``sealing`` encrypts and signs it, and ``delivery`` sends it in a worker.
-"""
+# ``backend`` decides who sends a mail, and ``rollbacks`` when it leaves. ``options`` reads the settings.
+# ``outgoing`` holds a mail, and ``sealing`` encrypts and signs it. ``delivery`` sends it in a worker,
+# ``failures`` interprets that attempt's error, and ``reports`` gives the outcome to the site.
 
 from fencepost.integrations.django.mail.backend import QueuedBackend
+from fencepost.integrations.django.mail.reports import DeliveryReport, delivery_report
 
-__all__ = ["QueuedBackend"]
+__all__ = ["DeliveryReport", "QueuedBackend", "delivery_report"]

@@ -1,21 +1,22 @@
-"""Decide when a mail leaves, and whether a worker or its caller sends it."""
+"""Decide whether a worker or its caller sends a mail."""
 
-import copy
+import functools
 import logging
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any, Final
 
 from django.conf import settings
-from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.mail.backends.base import BaseEmailBackend
 from django.utils import timezone, translation
 
-from fencepost._transactions import django as atomic
+from fencepost._libraries.django import undocumented
+from fencepost._transactions.django import OfConnection, deferring_tasks
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.clients import project_settings
-from fencepost.integrations.django.mail import sealing
+from fencepost.integrations.django.mail import rollbacks, sealing
+from fencepost.integrations.django.mail.options import LIMITS, destination, project_options
 from fencepost.integrations.django.mail.outgoing import (
     Outgoing,
     backend_class,
@@ -24,87 +25,136 @@ from fencepost.integrations.django.mail.outgoing import (
 )
 
 log: Final = logging.getLogger("fencepost.django")
-_PATH: Final = "fencepost.integrations.django.mail.QueuedBackend"
+_BULK_PRIORITY: Final = -1
 
 
 class QueuedBackend(BaseEmailBackend):
-    """Enqueues one task per mail. A mail of a transaction leaves at the commit.
+    """Enqueues one task per mail. A mail of a transaction leaves when that transaction ends.
 
-    The caller sends a mail itself, also at the commit, if its connection has options of its own, if
-    it cannot be pickled, or if it cannot be enqueued. Mails of ``mail_admins()`` leave at once.
+    The caller sends a mail at once if it is an error report, is too large, cannot be pickled, or has a
+    connection with options of its own.
+
+    A mailer's ``OPTIONS`` also take ``concurrency``, ``rate_limit`` and ``retries``. Those three apply
+    to all queued mailers.
 
     Args:
         fail_silently: Ignore the errors of a mail that the caller sends itself.
         using: The alias in ``MAILERS`` that delivers. Without ``MAILERS``, the backend in
             ``FENCEPOST["EMAIL_BACKEND"]`` delivers, which defaults to Django's SMTP backend.
+        queue_name: One of the ``QUEUES`` in ``TASKS``. It defaults to "default", or to the only queue.
+        priority: The priority of each mail's task, from -100 to 100. By default, a connection's first
+            mail has 0, and its later ones have -1.
 
     Raises:
         ImproperlyConfigured: The settings name no other backend that delivers.
     """
 
-    def __init__(self, fail_silently: bool = False, *, using: str = "", **options: Any) -> None:
+    def __init__(
+        self,
+        fail_silently: bool = False,
+        *,
+        using: str = "",
+        queue_name: str | None = None,
+        priority: int | None = None,
+        **options: Any,
+    ) -> None:
         alias = options.pop("alias", None)
+        if alias:
+            options = {name: value for name, value in options.items() if name not in LIMITS}
         super().__init__(**{"alias": alias, **options} if alias else {})
         _check_delivery(alias, using)
+        defaults = project_options()
         self.fail_silently = fail_silently
+        self.queue_name = queue_name or defaults.get("queue_name")
+        self.priority = defaults.get("priority") if priority is None else priority
         self._using = using
+        self._usual_priority = 0
         # send_mail() passes username=None, and Django adds a private option to those of a caller.
         self._options = {name: value for name, value in options.items() if value is not None}
-        self._has_own_options = any(not name.startswith("_") for name in self._options)
 
     def send_messages(self, email_messages: Iterable[Any]) -> int:
-        """Return the number of mails that were sent, were enqueued or wait for the commit."""
+        """Return the number of mails that were sent, were enqueued or wait for a transaction."""
+        if any(not name.startswith("_") for name in self._options):  # A worker would lack them.
+            return self._real_backend().send_messages(email_messages) or 0
         return sum(self._accept(message) for message in email_messages if message.recipients())
 
     def _accept(self, message: Any) -> int:
-        if _is_error_report(message):  # It may be about the worker, or about this transaction.
+        # An error report may be about the worker, or about this transaction.
+        if _is_error_report(message) or (enqueue := self._prepare(message)) is None:
             return self._real_backend().send_messages([message]) or 0
-        state = (translation.get_language(), timezone.get_current_timezone())
-        outgoing = Outgoing(message, self._using, *state)
-        try:
-            outgoing.message_id = str(message.message().get("Message-ID", ""))
-            outgoing = sealing.snapshot(outgoing)  # The caller may change the mail and resend it.
-        except Exception as error:  # The real backend may need neither a MIME form nor a pickle.
-            if isinstance(error, ValueError) and outgoing.message_id is None:
-                raise  # Django documents this for an invalid header.
-            _warn(f"rendering or pickling it raised {type(error).__name__}")
-            outgoing.message = _shallow_snapshot(message)
-            return _at_commit(partial(self._send_here, outgoing))
-        if self._has_own_options:
-            return _at_commit(partial(self._send_here, outgoing))
-        outbox = project_settings().get("OUTBOX")
-        if any(each.connection.alias == outbox for each in atomic.deferring_tasks()):
-            return self._enqueue(outgoing)
-        # An earlier enqueue() would lose the mail if Redis failed just before the commit.
-        return _at_commit(partial(self._enqueue, outgoing))
-
-    def _enqueue(self, outgoing: Outgoing) -> int:
-        try:
-            # Error reports must also work without a task framework.
-            from fencepost.integrations.django.mail.delivery import enqueue
-
-            enqueue(outgoing, outgoing.message.recipients())
-        except (FencepostError, ImproperlyConfigured) as error:
-            _warn(str(error))
-            return _at_commit(partial(self._send_here, outgoing))
+        send = functools.partial(self._enqueue_or_send, enqueue)
+        if not (transactions := deferring_tasks()):
+            return send()
+        if outbox := next(filter(_can_store_tasks, transactions), None):
+            enqueue()
+            rollbacks.send_if_undone([outbox.step()], transactions, send)
+        else:  # An earlier enqueue() would lose the mail if Redis failed just before the commit.
+            rollbacks.send_at_end(transactions, send)
         return 1
 
-    def _send_here(self, outgoing: Outgoing) -> int:
-        return outgoing.send(self._real_backend())
+    def _prepare(self, message: Any) -> _Enqueue | None:
+        """Return the call that enqueues a copy of a mail, or None if the mail cannot be queued."""
+        priority = self._usual_priority if self.priority is None else self.priority
+        self._usual_priority = _BULK_PRIORITY
+        if (sealed := _seal(message, self._using)) is None:
+            return None
+        recipients = [*map(str, message.recipients())]
+        try:
+            options = destination(self.queue_name, priority)
+            # Error reports must also work without a task framework.
+            from fencepost.integrations.django.mail.delivery import deliver
+
+            task = deliver.using(**options)
+            if task.get_backend().fits(task, [recipients, sealed]):
+                return _Enqueue(task, recipients, sealed)
+            _warn_about_size(task.backend)
+        except (FencepostError, ImproperlyConfigured) as error:
+            _warn(str(error))
+        return None
+
+    def _enqueue_or_send(self, enqueue: _Enqueue) -> int:
+        try:
+            enqueue()
+        except FencepostError as error:
+            _warn(str(error))
+            outgoing: Outgoing = sealing.unseal(enqueue.sealed)
+            return outgoing.send(self._real_backend())
+        return 1
 
     def _real_backend(self) -> Any:
         return open_backend(self._using, self.fail_silently or None, **self._options)
 
 
-def check_mailers(**_: object) -> list[Any]:
-    """Report a ``QueuedBackend`` whose settings name no backend that delivers."""
+@dataclass(frozen=True, repr=False)
+class _Enqueue:
+    task: Any
+    recipients: list[str]
+    sealed: str
+
+    def __call__(self) -> None:
+        self.task.enqueue(self.recipients, self.sealed)
+
+
+def _seal(message: Any, using: str) -> str | None:
+    """Return the stored form of a mail, or None if a worker could not restore it."""
+    state = (translation.get_language(), timezone.get_current_timezone())
+    outgoing = Outgoing(message, using, *state)
     try:
-        for alias, config in (mailers() or {}).items():
-            if config.get("BACKEND") == _PATH:
-                QueuedBackend(alias=alias, **config.get("OPTIONS", {}))
-    except (ImproperlyConfigured, ImportError) as error:
-        return [checks.Error(str(error), id="fencepost.E001")]
-    return []
+        outgoing.message_id = str(message.message().get("Message-ID", ""))
+        return sealing.seal(sealing.snapshot(outgoing))
+    except Exception as error:  # The real backend may need neither a MIME form nor a pickle.
+        if isinstance(error, ValueError) and outgoing.message_id is None:
+            raise  # Django documents this for an invalid header.
+        _warn(f"rendering or pickling it raised {type(error).__name__}")
+        return None
+
+
+def _can_store_tasks(transaction: OfConnection) -> bool:
+    """Return whether a transaction is the outbox's, and is not already marked for a rollback."""
+    connection = transaction.connection
+    if connection.alias != project_settings().get("OUTBOX"):
+        return False
+    return not (undocumented.in_atomic_block(connection) and connection.get_rollback())
 
 
 def _check_delivery(alias: str | None, using: str) -> None:
@@ -130,27 +180,18 @@ def _is_error_report(message: Any) -> bool:
     )
 
 
-def _shallow_snapshot(message: Any) -> Any:
-    message = copy.copy(message)
-    for name, value in vars(message).items():
-        if type(value) in (list, dict):
-            vars(message)[name] = value.copy()
-    return message
-
-
 def _warn(reason: str) -> None:
     log.warning("a mail is sent by its caller, because it was not enqueued: %s", reason)
 
 
-def _at_commit(send: Callable[[], int]) -> int:
-    """Call ``send`` now, or after the last of this thread's transactions has committed."""
-    if not (steps := [transaction.step() for transaction in atomic.deferring_tasks()]):
-        return send()
+@functools.cache
+def _warn_about_size(backend: str) -> None:
+    from fencepost.jobs.options import MAX_PAYLOAD  # Only a site with tasks needs that package.
 
-    def send_if_committed() -> None:
-        if all(step.is_committed for step in steps):
-            send()
-
-    for step in steps:
-        step.transaction.after_commit(send_if_committed, late=True, raises=True)
-    return 1
+    log.warning(
+        "a mail is too large for its queue, so its caller sends it, and nothing retries it. If Redis "
+        'has room for such mails, raise "max_body" in the OPTIONS of TASKS[%r] to 1.5 times their '
+        "size, up to %d bytes. Otherwise send a link instead of the attachment. This is logged once",
+        backend,
+        MAX_PAYLOAD,
+    )

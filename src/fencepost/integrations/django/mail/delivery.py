@@ -1,21 +1,20 @@
-"""The task that delivers a queued mail. Stored jobs name it by its path."""
+"""The task that delivers a queued mail. Stored jobs name it, and its errors, by their paths."""
 
 import contextlib
 import dataclasses
+import functools
 import logging
-import re
 import smtplib
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable
 from typing import Any, Final
 
-from django.core.exceptions import ImproperlyConfigured
 from django.core.mail.backends import smtp
 
-from fencepost.integrations.django.mail import sealing
+from fencepost.integrations.django.mail import options, sealing
+from fencepost.integrations.django.mail.failures import describe, is_permanent, is_permanent_reply
 from fencepost.integrations.django.mail.outgoing import Outgoing, open_backend
 from fencepost.integrations.django.tasks import framework
-from fencepost.integrations.django.tasks.backend import FencepostBackend
 from fencepost.integrations.django.tasks.options import task_options
 from fencepost.jobs import Backoff
 
@@ -25,8 +24,7 @@ _CONNECT_TIMEOUT: Final = 30
 _REPLY_TIMEOUT: Final = 600  # RFC 5321 advises it, because a slow server may have stored the mail.
 _ANYMAIL_REFUSED: Final = frozenset({"failed", "invalid", "rejected"})
 _SMTP_OK: Final = 250
-_SMTP_SIGN_IN_REQUIRED: Final = 530
-_HTTP_TEMPORARY: Final = (401, 403, 408, 429)  # The first two concern the account, not the mail.
+_SMTP_SEND_CONTENT: Final = 354
 
 
 class NotDelivered(Exception):
@@ -37,39 +35,41 @@ class Rejected(Exception):
     """A mail was refused permanently."""
 
 
-def _home() -> dict[str, str]:
-    """Return the task backend and the queue for mail. Both are "default" if the site allows it."""
-    for alias in sorted(framework.task_backends, key=lambda alias: alias != "default"):
-        if isinstance(backend := framework.task_backends[alias], FencepostBackend):
-            queues = backend.queues or ["default"]
-            queue = "default" if "default" in queues else min(queues)
-            return {"backend": alias, "queue_name": queue}
-    raise ImproperlyConfigured("TASKS has no FencepostBackend")
+def _any_queue() -> dict[str, str]:
+    """Return a queue in which Django lets the task be defined. Each mail names its own."""
+    backend = options.task_backends()[0]
+    queues = backend.queues or ["default"]
+    return {
+        "backend": backend.alias,
+        "queue_name": "default" if "default" in queues else next(iter(queues)),
+    }
 
 
-def enqueue(outgoing: Outgoing, recipients: Iterable[object]) -> None:
-    """Enqueue a mail. Operators see only ``recipients``."""
-    deliver.using(**_home()).enqueue([*map(str, recipients)], sealing.seal(outgoing))
+@task_options(backoff=Backoff(), no_retry_on=Rejected, result_ttl=0, **options.limits())
+@framework.base.task(takes_context=True, **_any_queue())  # type: ignore[untyped-decorator]
+def deliver(context: Any, recipients: list[str], sealed: str) -> list[str] | None:
+    """Send one mail. ``recipients`` is not signed, so it is only for display.
 
-
-@task_options(retries=60, backoff=Backoff(), no_retry_on=Rejected, result_ttl=0)
-@framework.base.task(**_home())  # type: ignore[untyped-decorator]
-def deliver(recipients: list[str], sealed: str) -> None:
-    """Send one mail. ``recipients`` is not signed, so it is only for display."""
+    If some recipients are left to new jobs, this returns the addresses that have the mail.
+    """
     codes: dict[str, int] = {}
     failure = _attempt(sealing.unseal(sealed), codes)
     accepted = [address for address, code in codes.items() if code == _SMTP_OK]
-    rejected = [address for address, code in codes.items() if _is_permanent_reply(code)]
+    rejected = [address for address, code in codes.items() if is_permanent_reply(code)]
     deferred = [address for address in codes if address not in {*accepted, *rejected}]
     if failure and not accepted and not (rejected and deferred):
         raise failure
+    if not (failure or deferred or rejected):
+        return None
     # The recipients' outcomes differ. New jobs are retried or dead, and nobody gets a second copy.
+    task = context.task_result.task  # It has this mail's queue and priority.
     outgoing = sealing.unseal(sealed)  # The backend may have changed the first copy.
     if failure or deferred:
-        settled = (*outgoing.settled, *accepted, *rejected)
-        enqueue(dataclasses.replace(outgoing, settled=settled), deferred or recipients)
+        rest = dataclasses.replace(outgoing, settled=(*outgoing.settled, *accepted, *rejected))
+        task.enqueue(deferred or recipients, sealing.seal(rest))
     if rejected:
-        enqueue(dataclasses.replace(outgoing, only=tuple(rejected)), rejected)
+        task.enqueue(rejected, sealing.seal(dataclasses.replace(outgoing, only=tuple(rejected))))
+    return accepted
 
 
 def _attempt(outgoing: Outgoing, codes: dict[str, int]) -> Exception | None:
@@ -87,10 +87,11 @@ def _attempt(outgoing: Outgoing, codes: dict[str, int]) -> Exception | None:
         answer = getattr(outgoing.message, "anymail_status", None)
         statuses = answer.status if answer and answer is not earlier else None
         if not statuses or statuses <= _ANYMAIL_REFUSED:
-            kind = Rejected if statuses or _is_permanent(error) else NotDelivered
-            return kind(_describe(error))
+            kind = Rejected if statuses or is_permanent(error) else NotDelivered
+            return kind(describe(error, outgoing.message))
         log.warning(
-            "the provider accepted a mail, and then its backend raised %s", _describe(error)
+            "the provider accepted a mail, and then its backend raised %s",
+            describe(error, outgoing.message),
         )
     except BaseException as error:  # A time limit has interrupted the backend.
         traceback.clear_frames(error.__traceback__)
@@ -109,6 +110,7 @@ def _connect(backend: Any, outgoing: Outgoing, codes: dict[str, int]) -> None:
     """
     timeout = backend.timeout
     backend.timeout = timeout or _CONNECT_TIMEOUT
+    backend.open = functools.partial(_open, backend, backend.open)
     backend.open()
     if not getattr(backend.connection, "sock", None):  # A subclass connects in its own way.
         return
@@ -130,47 +132,22 @@ def _connect(backend: Any, outgoing: Outgoing, codes: dict[str, int]) -> None:
     backend.connection.sendmail = send_to_the_rest
 
 
-def _is_permanent_reply(code: int) -> bool:
-    return code >= 500 and code != _SMTP_SIGN_IN_REQUIRED
+def _open(backend: Any, connect: Callable[[], object]) -> object:
+    """Connect, and give the server ten minutes to confirm a mail's content, whatever the timeout is.
 
+    A shorter wait would repeat a mail that a slow server has already stored.
+    """
+    earlier = backend.connection
+    result = connect()
+    if (connection := backend.connection) is earlier or not getattr(connection, "sock", None):
+        return result
+    getreply = connection.getreply
 
-def _is_permanent(error: Exception) -> bool:
-    if isinstance(error, smtplib.SMTPRecipientsRefused):
-        return all(_is_permanent_reply(code) for code, _ in error.recipients.values())
-    if isinstance(error, smtplib.SMTPSenderRefused | smtplib.SMTPDataError):
-        return _is_permanent_reply(error.smtp_code)
-    if (status := _http_status(error)) >= 400:
-        return status < 500 and status not in _HTTP_TEMPORARY
-    if isinstance(error, OSError):  # An invalid certificate is a ValueError too.
-        return False
-    # Backends raise these for an invalid address, or for an option that they lack.
-    return isinstance(error, ValueError | TypeError)
+    def read_reply() -> tuple[int, bytes]:
+        code, text = getreply()
+        at_least = _REPLY_TIMEOUT if code == _SMTP_SEND_CONTENT else 0
+        connection.sock.settimeout(max(backend.timeout, at_least))
+        return code, text
 
-
-def _http_status(error: Any) -> int:
-    status = getattr(error, "status_code", None)
-    status = status or getattr(getattr(error, "response", None), "status_code", None)
-    return status if isinstance(status, int) else 0
-
-
-def _describe(error: Exception) -> str:
-    """Describe an error without any text from a party that has seen the mail's content."""
-    name = type(error).__name__
-    if isinstance(error, smtplib.SMTPDataError):  # A spam filter quotes the link that it dislikes.
-        detail = re.search(r"\b[45]\.\d{1,3}\.\d{1,3}\b", str(error.smtp_error))
-        return f"{name}: {error.smtp_code} {detail[0] if detail else ''}".rstrip()
-    if isinstance(
-        error,
-        smtplib.SMTPRecipientsRefused
-        | smtplib.SMTPSenderRefused
-        | smtplib.SMTPAuthenticationError
-        | smtplib.SMTPConnectError,
-    ):
-        return f"{name}: {error}"
-    if status := _http_status(error):
-        return f"{name}: HTTP status {status}"
-    if isinstance(error, OSError) and error.errno:
-        return f"{name}: {error.strerror}"
-    frame = traceback.extract_tb(error.__traceback__)[-1]
-    hint = "; an address or an option may be invalid" if isinstance(error, ValueError) else ""
-    return f"{name} in {frame.filename}, line {frame.lineno}{hint}"
+    connection.getreply = read_reply
+    return result

@@ -26,7 +26,6 @@ from fencepost.doctor.findings import (
 )
 from fencepost.integrations.django import clients
 from fencepost.integrations.django.apps import schemas_of
-from fencepost.integrations.django.checks import is_fencepost_backend
 from fencepost.integrations.django.orm.like_models import LikeModels
 from fencepost.integrations.django.orm.like_settings import database_of
 from fencepost.wire.address import Address
@@ -106,7 +105,7 @@ def _servers() -> list[tuple[str, Client]]:
     """Return a cache alias and a client for each server. The project's own server comes first."""
     found = []
     for alias, config in settings.CACHES.items():
-        if is_fencepost_backend(config["BACKEND"]):
+        if clients.is_fencepost_backend(config["BACKEND"]):
             backend = getattr(caches[alias], "new", caches[alias])  # It may be a TransitionCache.
             found.append((alias, backend._native))  # noqa: SLF001
     if clients.configured_location() or clients.fallback_location or not found:
