@@ -23,6 +23,7 @@ from fencepost.cache.engine.local_state import NearEntry
 from fencepost.cache.near import NearCache
 from fencepost.cache.protocol.lookup import Result
 from fencepost.errors import Refused, Unavailable
+from fencepost.local import LocalCache
 from fencepost.wire.address import parse_url
 from fencepost.wire.cluster.slots import slot_of
 from fencepost.wire.factory import open_tracker
@@ -193,6 +194,51 @@ def test_server_consistency_bypasses_the_near_cache(
     plant(cache, "k", "missed")
     assert cache.get("k", lambda: 0) == "missed"
     assert cache.get("k", lambda: 0, consistency="server") == 1
+
+
+READS = {
+    "get": lambda cache: cache.get("k", lambda: 0),
+    "entry": lambda cache: cache.entry("k", lambda: 0).value,
+    "peek": lambda cache: cache.peek("k").value,
+    "get_many": lambda cache: cache.get_many(["k"], lambda keys: {})["k"],
+}
+LOADERS = {
+    "same cache": lambda cache, load: cache.get("page", load),
+    "other cache": lambda cache, load: cache._client.cache("pages").get("page", load),
+    "local cache": lambda cache, load: LocalCache(10).get_or_load("page", load),
+}
+
+
+@pytest.mark.parametrize("loader", LOADERS)
+@pytest.mark.parametrize("read", READS)
+def test_loader_reads_from_the_server(open_client, read, loader):
+    cache = open_client().cache("products", near=LONG)
+    warm(cache, "k")
+    plant(cache, "k", "missed")
+    assert READS[read](cache) == "missed"
+    assert LOADERS[loader](cache, lambda: READS[read](cache)) == 1
+
+
+def test_control_loader_that_uses_a_copy_stores_its_value(open_client, monkeypatch):
+    monkeypatch.setattr("fencepost.cache.engine.reads.inside_loader", lambda: False)
+    cache = open_client().cache("products", near=LONG)
+    warm(cache, "k")
+    plant(cache, "k", "missed")
+    cache.get("page", lambda: cache.get("k", lambda: 0))
+    assert cache.peek("page", consistency="server").value == "missed"
+
+
+async def test_async_loader_reads_from_the_server(server_url, namespace, open_client):
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("products", near=LONG)
+        await cache.get("k", lambda: 1)
+        drain_invalidations(cache, open_client())
+        plant(cache, "k", "missed")
+
+        async def read():
+            return await cache.get("k", lambda: 0)
+
+        assert (await read(), await cache.get("page", read)) == ("missed", 1)
 
 
 def test_disconnect_empties_the_cache_and_tracking_resumes(

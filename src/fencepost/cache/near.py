@@ -12,6 +12,7 @@ arrive in no particular order, and these rules keep the cache correct:
 4. An entry expires ``ttl`` seconds after its request was *sent*. This bounds staleness even if
    invalidations are silently lost.
 5. Tagged, negative and stale entries are not stored.
+6. A loader reads from the server, because its own entry would outlast an outdated copy.
 """
 
 import threading

@@ -208,7 +208,7 @@ def test_copy_of_an_expired_entry_is_not_used(
     assert counts[entry] == 1
 
 
-def test_server_consistency_bypasses_copies(open_client: Callable[..., Client]) -> None:
+def test_server_consistency_and_loaders_bypass_copies(open_client: Callable[..., Client]) -> None:
     client = open_client()
     cache = client.cache("p", hot=LONG)
     client.hotkeys.start(COUNT)
@@ -216,6 +216,7 @@ def test_server_consistency_bypasses_copies(open_client: Callable[..., Client]) 
     open_client().cache("p").set("hot", 2)
     assert cache.get("hot", lambda: 3) == 1
     assert cache.get("hot", lambda: 3, consistency="server") == 2
+    assert cache.get("page", lambda: cache.get("hot", lambda: 3)) == 2
     assert cache.get_many(["hot"], lambda keys: {}) == {"hot": 2}
 
 
