@@ -1,5 +1,6 @@
 """Conditions of the cache scripts, each with a mutant that its test must notice."""
 
+import re
 from typing import NamedTuple
 
 import pytest
@@ -182,8 +183,48 @@ def test_retag_leaves_another_entry_alone(command, run, keys):
 def test_only_an_invalidation_with_a_receipt_stores_one(command, run, keys):
     for receipt in (NEW, ""):
         command("SET", keys.entry, "version")
-        run(SCRIPTS.expire_tag, (keys.entry, keys.meta), REMEMBER_MS, receipt)
+        run(SCRIPTS.expire_tag, (keys.entry, keys.meta), REMEMBER_MS, receipt, "")
         assert command("HEXISTS", keys.meta, "receipt") == bool(receipt)
+
+
+@with_mutants("expire_tag", "soft_token ~= '' and ", ("if current then", "if false then"))
+def test_only_a_soft_invalidation_keeps_the_start_length_and_ttl_of_a_version(command, run, keys):
+    command("SET", keys.entry, OLD, "PX", 600_000)
+    run(SCRIPTS.expire_tag, (keys.entry, keys.meta), REMEMBER_MS, "", NEW)
+    assert re.fullmatch(rb"old_______~[0-9a-f]{11}", command("GET", keys.entry) or b"")
+    assert command("PTTL", keys.entry) > 0
+    assert command("HEXISTS", keys.meta, "changed")
+    for soft_token in ("", NEW):
+        run(SCRIPTS.expire_tag, (keys.entry, keys.meta), REMEMBER_MS, "", soft_token)
+        assert not command("EXISTS", keys.entry)
+
+
+@with_mutants(
+    "expire_tag", ("current .. soft_token", "soft_token"), ("current .. soft_token", "current")
+)
+def test_soft_invalidation_repeats_no_version(command, run, keys):
+    versions = set()
+    for tokens in (["a", "b", "a"], ["c"]):  # A call is resent, and a failover loses all three.
+        command("SET", keys.entry, OLD)
+        for token in tokens:
+            run(SCRIPTS.expire_tag, (keys.entry, keys.meta), REMEMBER_MS, "", token)
+            versions.add(command("GET", keys.entry))
+    assert len(versions) == 4
+
+
+@with_mutants(
+    "stamp",
+    ("~= '~' then", "~= '?' then"),
+    ("if is_blocked(meta) then", "if true then"),
+    "current and current:sub(1, 11) .. '-----------' or ",
+    ("if not current then redis", "if true then redis"),
+)
+def test_softly_invalidated_tag_gives_a_stale_version_during_a_block(command, run, keys):
+    command("SET", keys.entry, marked := "old_______~0123456789a")
+    assert run(SCRIPTS.stamp, (keys.entry, keys.meta), NEW, 5000) == marked
+    run(SCRIPTS.block, (keys.meta,), "!writer", 600)
+    assert run(SCRIPTS.stamp, (keys.entry, keys.meta), NEW, 5000) == "old_______~-----------"
+    assert command("GET", keys.entry) == marked.encode()
 
 
 @with_mutants(

@@ -95,7 +95,9 @@ class Key:
         )
 
     def expire_as_tag(self) -> Any:
-        return self.run(self.scripts.expire_tag((self.keys.entry, self.keys.meta), (REMEMBER, "")))
+        return self.run(
+            self.scripts.expire_tag((self.keys.entry, self.keys.meta), (REMEMBER, "", ""))
+        )
 
     # -- stored state
 

@@ -69,6 +69,14 @@ def test_explain_follows_soft_and_hard_invalidation(cache, run, explain, key):
     assert cache.peek("other") is not None
 
 
+def test_soft_invalidation_by_tag(cache, run, explain):
+    fill(cache, "k", tags=["a", "b"])
+    run("invalidate", "shop", "--tag", "a", "--soft")
+    report, own = explain("k"), cache.explain("k")
+    assert (report["state"], report["fresh_for"], own.state) == ("stale", None, "stale")
+    assert report["tags"] == own.tags == {"a": False, "b": True}
+
+
 def test_invalidate_by_tag(cache, run, explain):
     fill(cache, "k", tags=["a", "b"])
     run("invalidate", "shop", "--tag", "a")
@@ -151,7 +159,7 @@ def test_invalidate_reads_the_remember_option(client, run):
 
 def test_invalid_arguments_invalidate_nothing(cache, run):
     fill(cache, "k")
-    for args in ((), ("k", ""), ("k", "--tag="), ("k", "--soft", "--tag=a")):
+    for args in ((), ("k", ""), ("k", "--tag=")):
         assert run("invalidate", "shop", *args).exit_code != 0
     assert cache.explain("k").state == "fresh"
 

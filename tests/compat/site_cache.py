@@ -6,6 +6,7 @@ from compat.application_2_1 import NAMED_VALUES
 from compat.calls import answer_calls
 from fencepost import Client
 from fencepost._core.port import run_sync
+from fencepost.cache import Loaded
 from fencepost.cache.protocol import write
 
 
@@ -23,6 +24,16 @@ class Site:
 
     def invalidate_tag(self):
         self.cache.invalidate_tags("user")
+
+    def mark_tag(self):
+        self.cache.invalidate_tags("user", hard=False)
+
+    def store_profile(self):
+        self.cache.set("profile", Loaded(1, stale=600), tags=["user"])
+
+    def profile_status(self):
+        entry = self.cache.peek("profile", tags=["user"])
+        return entry and entry.status
 
     def repeat_invalidation(self):
         self.receipt = secrets.token_hex(8)

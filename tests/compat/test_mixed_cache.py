@@ -33,3 +33,15 @@ def test_repeat_does_not_undo_an_invalidation_of_the_other_release(pair, later):
         getattr(second, later)()
     first.end_repeat()
     assert first.has_login() == second.has_login() == (later is None)
+
+
+def test_softly_invalidated_tag_is_a_miss_in_the_last_release(processes, pair):
+    old, new = processes.old, processes.new
+    for writer in pair:
+        writer.store_profile()
+        assert (old.profile_status(), new.profile_status()) == ("hit", "hit")
+        new.mark_tag()
+        assert (old.profile_status(), new.profile_status()) == (None, "stale")
+    old.invalidate_tag()
+    new.mark_tag()
+    assert (old.profile_status(), new.profile_status()) == (None, None)

@@ -61,6 +61,13 @@ def test_cache(client):
     }
 
 
+def test_soft_invalidation_of_a_tag(client):
+    cache = client.cache("pages", ttl=600, stale=600)
+    cache.set("home", 1, tags=["site"])
+    cache.invalidate_tags("site", hard=False)
+    assert cache.peek("home").status == "stale"
+
+
 def test_near_cache(client, url):
     near = client.cache("prices", ttl=600, near=NearOptions(ttl=300))
     until_sync(lambda: near.get("tea", lambda: 1) == 1 and near.stats()["near"]["entries"] > 0)

@@ -83,6 +83,38 @@ def test_invalidation_on_commit_spares_nothing(session, cache):
     assert found(cache) == []
 
 
+def statuses(cache):
+    return [entry and entry.status for entry in map(cache.peek, ("new", "old"))]
+
+
+@pytest.mark.parametrize(
+    ("calls", "old"),
+    [([False], "stale"), ([False, True], None), ([True, False], None)],
+    ids=["soft", "soft first", "hard first"],
+)
+def test_repeat_of_a_soft_invalidation_is_soft_and_spares_too(session, client, calls, old):
+    cache = client.cache("logins", ttl=3600, stale=3600)
+    session.execute(WRITE)
+    for hard in calls:
+        cache.invalidate_tags("user:1", hard=hard)
+    cache.set("new", 1, tags=TAGS)
+    elsewhere(cache.set, "old", 1, tags=TAGS)
+    assert cache.get("old", lambda: 2, tags=TAGS) == 2  # The writer gets no visitor's old value.
+    session.commit()
+    assert statuses(cache) == ["hit", old]
+
+
+def test_soft_invalidation_on_commit(session, client):
+    cache = client.cache("logins", ttl=3600, stale=3600)
+    cache.set("old", 1)
+    session.execute(WRITE)
+    invalidate_on_commit(session, cache, "old", tags=["user:2"], hard=False)
+    cache.set("new", 1, tags=TAGS)
+    assert elsewhere(statuses, cache) == ["hit", "hit"]
+    session.commit()
+    assert statuses(cache) == ["stale", "stale"]
+
+
 def test_many_values_take_no_more_round_trips_than_one(session, client, cache, monkeypatch):
     def round_trips(count):
         session.execute(WRITE)

@@ -85,7 +85,7 @@ def _suggestions(similar: SimilarKeys) -> list[str]:
 @click.argument("name")
 @click.argument("keys", nargs=-1)
 @click.option("--tag", "tags", multiple=True, help="Invalidate a tag. Can be repeated.")
-@click.option("--soft", is_flag=True, help="Mark KEYS as stale instead of removing them.")
+@click.option("--soft", is_flag=True, help="Mark the entries as stale instead of removing them.")
 @_remember_option
 @_on_cache
 def invalidate(
@@ -103,8 +103,6 @@ def invalidate(
     """
     if not keys and not tags:
         raise click.UsageError("pass at least one key or --tag")
-    if soft and tags:
-        raise click.UsageError("--soft applies only to keys, not to --tag")
     client, valid_tags, where = target.client, tag_names(tags), target.describe("cache", name)
     meant = {key: run_sync(meant_key(client, name, key)) for key in keys}
     names = [*meant.values()]
@@ -114,7 +112,8 @@ def invalidate(
         context = run_sync(queries.cache_context(client, name, remember))
         # Nothing shows which form of a pasted tag is in use.
         trimmed = [tag.strip() or tag for tag in valid_tags]
-        run_sync(invalidate_tags(client.port, context, tag_names([*valid_tags, *trimmed])))
+        both_forms = tag_names([*valid_tags, *trimmed])
+        run_sync(invalidate_tags(client.port, context, both_forms, hard=not soft))
     lines = [f"{key}: {_OUTCOMES[outcome]} ({where})" for key, outcome in outcomes.items()]
     lines += [f"tag {tag}: invalidated ({where})" for tag in tags]
     target.print({"keys": outcomes, "tags": tags}, lines)

@@ -23,7 +23,7 @@ from fencepost.cache.options import DEFAULT_REMEMBER as DEFAULT_REMEMBER
 from fencepost.cache.options import CacheOptions
 from fencepost.cache.protocol import write
 from fencepost.cache.protocol.context import CacheContext
-from fencepost.cache.protocol.lookup import classify
+from fencepost.cache.protocol.lookup import classify, with_soft_invalidations
 from fencepost.cache.scope import entry_key
 from fencepost.errors import FencepostError, ServerError
 
@@ -48,7 +48,7 @@ class KeyReport:
             unsaved or softly invalidated entry.
         load_time: Seconds that the loader took to produce the value.
         revision: The entry's revision.
-        tags: Whether each of the entry's tags is still valid.
+        tags: Whether each of the entry's tags is still valid. A softly invalidated tag is not.
     """
 
     key: str
@@ -134,6 +134,7 @@ async def _with_entry(io: Port, ctx: CacheContext, report: KeyReport) -> KeyRepo
     if tags := header.tag_versions:
         versions = await io.all([commands.get_text(ctx.tag_key(tag)) for tag in tags])
         current = dict(zip(tags, versions, strict=True))
+    stored = with_soft_invalidations(io, stored, current)
     has_deadline = stored.fresh_until not in (0, UNSAVED)
     return replace(
         report,

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+from functools import partial
 
 import pytest
 
 from fencepost._core.aio import run_to_end
+from fencepost.cache import Loaded
 from fencepost.cache.engine.waiting import Invalidation, send, send_async
 from fencepost.cache.protocol.context import TAG_EPOCH
 from fencepost.wire.cluster import hedge
@@ -80,6 +82,15 @@ async def test_removal_does_not_wait_for_a_frozen_node(cluster, api, method):
         await until(lambda: not api.is_served())
     assert await api.peek(api.lost) is None
     assert (await api.entry(api.kept, lambda: "new")).published
+
+
+async def test_soft_invalidation_of_a_tag_does_not_wait_either_and_stays_soft(cluster, api):
+    await api.set(api.kept, Loaded("old", stale=3600), tags=[api.tag])
+    version = partial(cluster.execute, 1, "GET", api.cache._context.tag_key(api.tag))
+    before = version()
+    async with waiting(cluster, api.invalidate_tags(api.tag, hard=False)):
+        await until(lambda: version() != before)
+    assert (await api.peek(api.kept)).status == "stale"
 
 
 async def test_control_entry_is_served_until_the_hedge_acts(cluster, api, monkeypatch):

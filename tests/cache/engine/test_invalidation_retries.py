@@ -68,6 +68,22 @@ async def test_invalidation_is_applied_after_the_outage(
 
 
 @both_apis
+async def test_soft_invalidation_of_a_tag_stays_soft_and_a_hard_one_wins(connect, durable, caplog):
+    api = connect(stale=600)
+    for name in ("soft", "soft first", "hard first"):
+        await api.set(name, "old", tags=[name])
+    durable.kill()
+    await api.invalidate_tags("hard first")
+    await api.invalidate_tags("soft", "soft first", "hard first", hard=False)
+    await api.invalidate_tags("soft first")
+    durable.start()
+    await until(lambda: APPLIED in caplog.text)
+    reader = connect()
+    assert (await reader.peek("soft")).status == "stale"
+    assert (await reader.peek("soft first"), await reader.peek("hard first")) == (None, None)
+
+
+@both_apis
 async def test_control_old_value_survives_without_retries(
     connect: Make, durable: ServerProcess
 ) -> None:

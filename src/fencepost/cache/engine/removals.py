@@ -95,7 +95,7 @@ class Removals[T](CacheBase[T]):
         ctx = self._context
         sparing = []
         by_hardness: dict[bool, dict[str, int | None]] = {}
-        tags = []
+        tags: dict[bool, list[str]] = {}
         lifetimes: dict[str, float] = {}
         with IndependentSteps() as steps:
             for entry, number in entries.items():
@@ -104,7 +104,8 @@ class Removals[T](CacheBase[T]):
                 elif isinstance(entry, str):
                     by_hardness.setdefault(entry not in soft, {})[entry] = number
                 elif isinstance(entry, Tag):
-                    tags.append(entry.name)
+                    if entry.hard or Tag(entry.name) not in entries:  # A tag has only one receipt.
+                        tags.setdefault(entry.hard, []).append(entry.name)
                 elif isinstance(entry, Touch):
                     assert number is not None  # noqa: S101 - _touch() always owes an urgency
                     lifetimes[entry.key] = Touch.seconds_left(number)
@@ -114,7 +115,7 @@ class Removals[T](CacheBase[T]):
                 else:
                     assert_never(entry)
             for hard, keys in by_hardness.items():
-                with steps.step():  # A retried soft invalidation is a hard one.
+                with steps.step():  # A key's retried soft invalidation is a hard one.
                     await write.invalidate(io, ctx, keys, hard=hard, per_script=self._per_script)
             if sparing:
                 with steps.step():
@@ -122,9 +123,9 @@ class Removals[T](CacheBase[T]):
             if lifetimes:
                 with steps.step():
                     await write.limit_lifetimes(io, ctx, lifetimes)
-            if tags:
+            for hard, names in tags.items():
                 with steps.step():
-                    await write.invalidate_tags(io, ctx, tuple(tags), receipt)
+                    await write.invalidate_tags(io, ctx, names, receipt, hard=hard)
         await self._check_shards_if_reachable(io)
 
     def _after_removal(self, entries: Targets) -> None:

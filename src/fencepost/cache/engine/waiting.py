@@ -81,9 +81,11 @@ def after_unclaimed(
     leave_notes([(cache, e, hard, isinstance(e, str) or caller[0]) for e in entries], add)
 
 
-def only_after(transaction: Transaction, cache: Removals[Any], entries: Targets) -> None:
+def only_after(
+    transaction: Transaction, cache: Removals[Any], entries: Targets, *, hard: bool = True
+) -> None:
     """Invalidate entries at the end of a transaction. That is no repeat, so it spares no value."""
-    after([transaction], cache, entries)
+    after([transaction], cache, entries, hard=hard)
     own = transaction.attached(_Waiting)._by_cache[_original(cache)]
     own.declared.update(dict.fromkeys(entries, tick()))
 
@@ -256,11 +258,12 @@ class Invalidation:
     ) -> bool:
         """Return whether it concerns an entry, which the transaction has not stored itself."""
         name = entry_key(key)
+        targets = [Tag(tag, hard) for tag in tags for hard in (True, False)]
         if token and (own := self.tokens.get(key)) and own[0] == token:
-            return any(self.declared.get(each, 0) > own[1] for each in (name, *map(Tag, tags)))
+            return any(self.declared.get(each, 0) > own[1] for each in (name, *targets))
         if name in self.entries and name not in self.soft:
             return True
-        has_tag = any(Tag(tag) in self.entries for tag in tags)
+        has_tag = any(each in self.entries for each in targets)
         return has_tag or any(scope.covers(key, owner) for scope in self.scopes)
 
     def needs_block(self) -> bool:
@@ -303,14 +306,14 @@ class Invalidation:
 
     async def retag(self) -> None:
         """Give the spared values the next versions of its tags, which a block would prevent."""
-        tags = {tag for tag in tags_in(self.entries) if Tag(tag) not in self.declared}
+        tags = {*tags_in(self.entries)} - {*tags_in(self.declared)}
         if self.receipt and tags and self.spares_in_groups:
             with contextlib.suppress(FencepostError), deferrable():  # The values are then misses.
                 await write.retag(self.io, self.cache._context, self.spared, tags, self.receipt)
         await self._unblock([*self._retagged()], [])
 
     def _retagged(self) -> Collection[str]:
-        """Return the spared keys that are misses from ``send()`` until ``retag()``."""
+        """Return the spared keys that are misses or stale from ``send()`` until ``retag()``."""
         return self.spared if self.spared and tags_in(self.entries) else ()
 
     def _held(self) -> tuple[list[str], list[str]]:
