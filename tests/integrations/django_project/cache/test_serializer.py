@@ -23,6 +23,7 @@ DAMAGE = {
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_damaged_value_is_a_miss_and_can_be_replaced(cache, client, damage):
     cache.set_many({"k": "value", "other": "value"})
+    assert len(cache.get_many(["k", "other"])) == 2  # The process remembers the valid bytes.
     keys = [f"{client.namespace}:django::1:{key}" for key in ("k", "other")]
     damaged = DAMAGE[damage](*(client.command("GET", key) for key in keys))
     with mock.patch("pickle.loads", wraps=pickle.loads) as loads:
@@ -36,6 +37,25 @@ def test_damaged_value_is_a_miss_and_can_be_replaced(cache, client, damage):
         assert loads.call_count == 0
         assert cache.get("k") == "loaded"
         assert loads.call_count == 1
+
+
+def test_signature_is_verified_again_only_for_other_bytes(cache):
+    for value in ("first", "second"):
+        cache.set("k", [value])
+        with mock.patch.object(serializer, "_sign", wraps=serializer._sign) as sign:
+            cache.get("k").append("of one caller")
+            assert (cache.get("k"), cache.get_many(["k"])) == ([value], {"k": [value]})
+            assert "k" in cache
+        assert sign.call_count == 1
+
+
+def test_memory_of_verified_bytes_is_bounded(monkeypatch):
+    monkeypatch.setattr(serializer, "_MAX_VERIFIED_BYTES", 10_000)
+    monkeypatch.setattr(serializer, "_verified", verified := serializer._Verified())
+    for number in range(100):
+        value = "x" * 50 * number
+        assert serializer.loads(f"k{number}", serializer.dumps(f"k{number}", value)) == value
+        assert 0 < sum(map(len, verified.values())) <= 10_000
 
 
 def test_secret_key_rotation(cache, configure):

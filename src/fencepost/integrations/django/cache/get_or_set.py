@@ -22,6 +22,7 @@ import math
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from fencepost._core import commands
 from fencepost._core.interruptions import release_if_interrupted
 from fencepost._core.outage import with_fallback
 from fencepost.cache.protocol.clear_log import missed_scopes
@@ -33,7 +34,7 @@ from fencepost.cache.views.requests import EarlierReads, Request
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.cache import changes, protocol, serializer
 from fencepost.integrations.django.cache.changes import REMEMBER_MS
-from fencepost.integrations.django.cache.protocol import CLAIM, MISSING, Expiry, get_call, swap
+from fencepost.integrations.django.cache.protocol import CLAIM, MISSING, Expiry, swap
 from fencepost.integrations.django.db.transactions import LoaderView
 from fencepost.observe import log
 from fencepost.port import Call, Cancelled, Port, command
@@ -307,7 +308,7 @@ async def _check_age(io: Port, key: str, view: LoaderView) -> Arrival | None:
 async def _missed_a_pattern(io: Port, key: str, reads: EarlierReads) -> bool:
     """Return whether ``reads`` may predate a deletion whose pattern matches the key."""
     record = changes.of_namespace(key)
-    patterns = await missed_scopes(io, record, get_call(record), reads, str)
+    patterns = await missed_scopes(io, record, commands.get(record), reads, str)
     return patterns is None or any(changes.may_match(pattern, key) for pattern in patterns)
 
 

@@ -9,6 +9,7 @@ import pkgutil
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Any, Final, Literal, TypeAlias
 
+from fencepost._core import commands
 from fencepost._core.iterables import batches
 from fencepost._core.outage import IndependentSteps, ScanCursor, with_fallback
 from fencepost._core.script import Script, load_script
@@ -38,12 +39,7 @@ _SCAN_PAGE: Final = 500
 
 def fetch(io: Port, key: str) -> Coroutine[Any, Any, bytes | None]:
     """Read an entry's bytes. This is a plain function, to save a coroutine on every hit."""
-    return io.run(get_call(key))
-
-
-def get_call(key: str) -> Call[bytes | None]:
-    """Return the command that reads a string."""
-    return command("GET", key, resend=True)
+    return io.run(commands.get(key))
 
 
 async def get_many[T](io: Port, keys: Mapping[str, T]) -> dict[T, Any]:
@@ -53,7 +49,7 @@ async def get_many[T](io: Port, keys: Mapping[str, T]) -> dict[T, Any]:
         try:
             replies = await io.run(command("MGET", *batch, resend=True))
         except Refused:  # In a cluster, the keys are in different slots.
-            replies = await io.all([get_call(key) for key in batch])
+            replies = await io.all([commands.get(key) for key in batch])
         for key, stored in zip(batch, replies, strict=True):
             if (value := serializer.loads(key, stored, MISSING)) is not MISSING:
                 found[keys[key]] = value
