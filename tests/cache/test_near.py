@@ -57,8 +57,8 @@ def plant(cache, key, value, original=None):
 def track_through(client, url):
     """Make the client's tracking connections use another address than its commands."""
 
-    def track(prefix, listener):
-        tracker = open_tracker(parse_url(url), client._wire_options, prefix, listener)
+    def track(prefixes, listener):
+        tracker = open_tracker(parse_url(url), client._wire_options, prefixes, listener)
         client._services.add(tracker)
         tracker.start()
         return tracker.close
@@ -325,7 +325,7 @@ def test_unresponsive_tracking_connection_is_replaced(
     monkeypatch.setattr("fencepost.wire.push.tracking.HEARTBEAT", 0.2)
     near = NearCache(LONG, lambda key: key)
     with Proxy(server) as proxy:
-        tracker = Tracker(lambda: parse_url(proxy.url), WireOptions(), "p:", near)
+        tracker = Tracker(lambda: parse_url(proxy.url), WireOptions(), ("p:",), near)
         tracker.start()
         try:
             until_sync(lambda: near.listening)

@@ -37,6 +37,7 @@ class NearCache(forks.PerProcess):
         redis_key: Maps a cache key to the Redis key of its entry.
         start_tracking: Opens the tracking connection. It is called on the first reservation.
         now: Monotonic clock.
+        size_of: Returns the bytes of an entry's stored form.
     """
 
     def __init__(
@@ -45,8 +46,10 @@ class NearCache(forks.PerProcess):
         redis_key: Callable[[str], str],
         start_tracking: Callable[[], None] = lambda: None,
         now: Callable[[], float] = clock,
+        size_of: Callable[[Any], int] = lambda entry: len(entry.result.payload[1]),
     ) -> None:
         self.options = options
+        self._size_of = size_of
         self._redis_key, self._start_tracking, self._now = redis_key, start_tracking, now
         self.drops = self.losses = 0
         self.fork_check_due = 0.0
@@ -60,7 +63,7 @@ class NearCache(forks.PerProcess):
             limit, share = max_bytes, -(-max_bytes // options.maxsize)
 
             def weigher(key: str, entry: Any) -> int:
-                return max(len(key) + len(entry.result.payload[1]), share)
+                return max(len(key) + self._size_of(entry), share)
 
         self.entries: LocalCache[str, Any] = LocalCache(
             limit, options.policy, ttl=options.ttl, weigher=weigher, timer=self._now

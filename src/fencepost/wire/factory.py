@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from fencepost import _lazy
 from fencepost.wire.aio.server import AsyncServer
 from fencepost.wire.cluster.slots import Slots
-from fencepost.wire.push.tracking import InvalidationListener, Tracker
+from fencepost.wire.push.tracking import InvalidationListener, Prefixes, Tracker
 from fencepost.wire.sync.server import SyncServer
 lazy from fencepost._core.port import Port
 lazy from fencepost.observe import Hook
@@ -70,11 +70,11 @@ def hedged(
 
 
 def open_tracker(
-    endpoint: Endpoint, options: WireOptions, prefix: str, listener: InvalidationListener
+    endpoint: Endpoint, options: WireOptions, prefixes: Prefixes, listener: InvalidationListener
 ) -> Tracker | Trackers:
-    """Create a tracker that reports changes to keys under ``prefix``, once it is started."""
+    """Create a tracker that reports changes to keys under ``prefixes``, once it is started."""
     if isinstance(endpoint, Slots):
         from fencepost.wire.cluster.tracking import Trackers
 
-        return Trackers(endpoint, options, prefix, listener)
-    return Tracker(endpoint, options, prefix, listener)
+        return Trackers(endpoint, options, prefixes, listener)
+    return Tracker(endpoint, options, prefixes, listener)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from time import monotonic
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from fencepost import AsyncClient, Client
 from fencepost._core.aio import AsyncPort
@@ -16,6 +16,16 @@ from fencepost._core.sync import SyncPort
 from fencepost.errors import FencepostError
 from fencepost.integrations.django.translation import prepare, translate, translating
 from fencepost.port import Call
+
+
+class Copies(Protocol):
+    """The near cache of an alias, as a guard uses it."""
+
+    def after_calls(self, calls: Sequence[Call[Any]]) -> None:
+        """Drop what some calls may have changed, whether or not they have succeeded."""
+
+    def clear(self) -> None:
+        """Drop everything."""
 
 
 class Guard:
@@ -27,12 +37,14 @@ class Guard:
         fallback_ports: The same two for callers that have a fallback, and so never wait.
         worker_port: A sync port that always tries.
         check_owed: Raises if a call would read a value whose deletion is owed.
+        near_caches: The near caches on this server, by their settings.
     """
 
     def __init__(self, client: Client, async_client: AsyncClient) -> None:
         self.client, self._async_client, self.health = client, async_client, client._health
         prepare()
         self.check_owed: Callable[[Call[Any]], None] = lambda _: None
+        self.near_caches: dict[object, Copies] = {}
         self.port, self.async_port = self._ports(fallback=False)
         self.fallback_ports = self._ports(fallback=True)
         self.worker_port = SyncPort(self._send, partial(self._all, False), client.port.server_ms)
@@ -91,6 +103,9 @@ class Guard:
             return self.client._transport().run(call)
         except FencepostError as error:
             raise self._translate(call, error, start) from error.__cause__
+        finally:
+            if self.near_caches:
+                self._after_calls((call,))
 
     async def _arun(self, fallback: bool, call: Call[Any]) -> Any:
         start = monotonic()
@@ -98,17 +113,31 @@ class Guard:
             return await self._async_client._transport().run(self._prepare(call, fallback))
         except FencepostError as error:
             raise self._translate(call, error, start) from error.__cause__
+        finally:
+            if self.near_caches:
+                self._after_calls((call,))
 
     def _all(self, fallback: bool, calls: Sequence[Call[Any]], keep_errors: bool) -> list[Any]:
         start, calls = monotonic(), [self._prepare(call, fallback) for call in calls]
-        return self._collect(calls, self.client._transport().all(calls, True), start, keep_errors)
+        try:
+            replies = self.client._transport().all(calls, True)
+        finally:
+            self._after_calls(calls)
+        return self._collect(calls, replies, start, keep_errors)
 
     async def _aall(
         self, fallback: bool, calls: Sequence[Call[Any]], keep_errors: bool
     ) -> list[Any]:
         start, calls = monotonic(), [self._prepare(call, fallback) for call in calls]
-        replies = await self._async_client._transport().all(calls, True)
+        try:
+            replies = await self._async_client._transport().all(calls, True)
+        finally:
+            self._after_calls(calls)
         return self._collect(calls, replies, start, keep_errors)
+
+    def _after_calls(self, calls: Sequence[Call[Any]]) -> None:
+        for near in [*self.near_caches.values()]:  # Another thread may add one.
+            near.after_calls(calls)
 
     def _collect(
         self, calls: Sequence[Call[Any]], replies: list[Any], start: float, keep_errors: bool

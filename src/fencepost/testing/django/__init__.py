@@ -25,6 +25,7 @@ from django.test import override_settings
 
 from fencepost import AsyncClient, Client
 from fencepost.integrations.django import clients, locations
+from fencepost.integrations.django.cache import near
 from fencepost.integrations.django.cache.transition import OldCache
 from fencepost.integrations.django.management import children
 from fencepost.integrations.django.orm import like_deletions
@@ -118,6 +119,7 @@ class Isolation:
         for server in {self._server, inner._server, *filter(None, map(server_of, self._urls))}:
             server.empty()
         self._epochs.clear()
+        near.clear_all()
         for cache in self._local_caches.values():
             cache.clear()
         for client, url in (self._urls | inner._urls).items():

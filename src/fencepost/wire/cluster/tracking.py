@@ -15,31 +15,31 @@ from fencepost._core.services import Service, Stage
 from fencepost.wire.address import Address
 from fencepost.wire.cluster.slots import Slots
 from fencepost.wire.options import WireOptions
-from fencepost.wire.push.tracking import HEARTBEAT, InvalidationListener, Tracker
+from fencepost.wire.push.tracking import HEARTBEAT, InvalidationListener, Prefixes, Tracker
 
 _REFRESH_INTERVAL: Final = 5.0
 """Seconds between reloads of the slot map, even if no call is redirected."""
 
 
 class Trackers(Service):
-    """Reports changes to the keys under one prefix on all primaries.
+    """Reports changes to the keys under some prefixes on all primaries.
 
     Args:
         slots: The cluster's slot map.
         options: Timeouts.
-        prefix: The key prefix to track.
+        prefixes: The key prefixes to track.
         listener: Receives the changes, in the trackers' threads.
     """
 
     stage = Stage.SUPPORT
 
     def __init__(
-        self, slots: Slots, options: WireOptions, prefix: str, listener: InvalidationListener
+        self, slots: Slots, options: WireOptions, prefixes: Prefixes, listener: InvalidationListener
     ) -> None:
         self.listener = listener
         self._slots = slots
         self._options = options
-        self._prefix = prefix
+        self._prefixes = prefixes
         self._lock = threading.Lock()
         self._trackers: dict[Address, Tracker] = {}
         self._connected: set[Address] = set()
@@ -87,7 +87,9 @@ class Trackers(Service):
                 return None
             removed = [self._trackers.pop(address) for address in set(self._trackers) - primaries]
             added = {
-                address: Tracker(address, self._options, self._prefix, _NodeListener(self, address))
+                address: Tracker(
+                    address, self._options, self._prefixes, _NodeListener(self, address)
+                )
                 for address in primaries - set(self._trackers)
             }
             self._trackers |= added

@@ -19,6 +19,8 @@ from fencepost.wire.sync.connection import Connection
 HEARTBEAT: Final = 1.0
 """Seconds between pings of a tracking connection."""
 _CHANNEL: Final = "__redis__:invalidate"
+Prefixes = tuple[str, ...]
+"""The starts of the keys to track. None may start with another, or the server refuses them."""
 
 
 class InvalidationListener(Protocol):
@@ -35,20 +37,24 @@ class InvalidationListener(Protocol):
 
 
 class Tracker(PushConnection):
-    """Reports changes to the keys under one prefix on one server.
+    """Reports changes to the keys under some prefixes on one server.
 
     Args:
         endpoint: Resolves the server's address for each connection.
         options: Timeouts.
-        prefix: The key prefix to track.
+        prefixes: The key prefixes to track.
         listener: Receives the changes.
     """
 
     def __init__(
-        self, endpoint: Endpoint, options: WireOptions, prefix: str, listener: InvalidationListener
+        self,
+        endpoint: Endpoint,
+        options: WireOptions,
+        prefixes: Prefixes,
+        listener: InvalidationListener,
     ) -> None:
         super().__init__("fencepost-tracker", "near-cache tracking", endpoint, options, HEARTBEAT)
-        self._prefix = prefix
+        self._prefixes = prefixes
         self._listener = listener
         self._redirecting: Connection | None = None  # The second connection under RESP2.
 
@@ -58,7 +64,8 @@ class Tracker(PushConnection):
         self._listener.on_disconnect()
 
     def _on_connect(self, connection: Connection) -> None:
-        enable = ("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", self._prefix)
+        selection = [word for prefix in self._prefixes for word in ("PREFIX", prefix)]
+        enable = ("CLIENT", "TRACKING", "ON", "BCAST", *selection)
         if connection.info.protocol == 3:
             self._request(connection, *enable)
         else:

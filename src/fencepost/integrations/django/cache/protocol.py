@@ -8,6 +8,7 @@ Each entry here is therefore one plain Redis string. It contains either a value 
 import pkgutil
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Any, Final, Literal, TypeAlias
+from urllib.parse import quote
 
 from fencepost._core import commands
 from fencepost._core.iterables import batches
@@ -37,20 +38,30 @@ MISSING: Final = object()
 _SCAN_PAGE: Final = 500
 
 
+def entry_prefix(namespace: str) -> str:
+    """Return the start of the Redis key of every entry in a namespace."""
+    return f"{quote(namespace)}:django:"
+
+
 def fetch(io: Port, key: str) -> Coroutine[Any, Any, bytes | None]:
     """Read an entry's bytes. This is a plain function, to save a coroutine on every hit."""
     return io.run(commands.get(key))
+
+
+async def fetch_many(io: Port, keys: Sequence[str], more: Sequence[Call[Any]] = ()) -> list[Any]:
+    """Read the bytes of entries, followed by the replies to ``more`` calls in the same round trip."""
+    try:
+        values, *replies = await run_all(io, [command("MGET", *keys, resend=True), *more])
+    except Refused:  # In a cluster, the keys are in different slots.
+        return await io.all([*map(commands.get, keys), *more])
+    return [*values, *replies]
 
 
 async def get_many[T](io: Port, keys: Mapping[str, T]) -> dict[T, Any]:
     """Return the values that exist. ``keys`` maps each Redis key to its name in the result."""
     found = {}
     for batch in batches(keys):
-        try:
-            replies = await io.run(command("MGET", *batch, resend=True))
-        except Refused:  # In a cluster, the keys are in different slots.
-            replies = await io.all([commands.get(key) for key in batch])
-        for key, stored in zip(batch, replies, strict=True):
+        for key, stored in zip(batch, await fetch_many(io, batch), strict=True):
             if (value := serializer.loads(key, stored, MISSING)) is not MISSING:
                 found[keys[key]] = value
     return found

@@ -78,6 +78,9 @@ class TransitionCache(BaseCache):
                 f"VERSION must be {version!r} as in {alias!r}, or the copied entries would be misses"
             )
         self.new = FencepostCache(location, {**params, "OPTIONS": options})
+        self.new._near = (
+            None  # Django's own get_or_set() would store what its loader got from a copy.
+        )
         self._flag = f"{self.new._prefix.removesuffix(':')}-switched:{alias}"
 
     @functools.cached_property
