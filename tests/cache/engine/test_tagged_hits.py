@@ -27,6 +27,32 @@ async def test_tagged_hit_takes_the_fast_path(make, bulk, monkeypatch):
 
 
 @both_apis
+async def test_tagged_hit_is_one_pipeline_of_prepared_calls(make, monkeypatch):
+    api = make(beta=0)
+    await api.set("k", "old", tags=["a", "b"])
+    transport, pipelines = api.client._transport(), []
+    send = transport.all
+
+    def record(calls, *args):
+        pipelines.append(calls)
+        return send(calls, *args)
+
+    monkeypatch.setattr(transport, "all", record)
+    assert [await read(api, False, ["a", "b"]) for _ in range(2)] == ["old", "old"]
+    first, second = pipelines
+    assert (len(first), first) == (3, second)  # Calls are equal only to themselves.
+
+
+@only_async
+async def test_prepared_calls_are_bounded(make, monkeypatch):
+    monkeypatch.setattr("fencepost.cache.engine.local_state._MAX_TAG_CALLS", 2)
+    api = make(beta=0)
+    await api.set("k", "old", tags=[*"abcde"])
+    assert await read(api, False, [*"abcde"]) == "old"
+    assert len(api.cache._local._tag_calls) <= 2
+
+
+@both_apis
 @single_and_bulk
 @pytest.mark.parametrize("tags", [["a", "b"], ["a"], []], ids=["all", "some", "none"])
 async def test_remembered_entry_is_a_miss_once_a_tag_is_invalidated(make, bulk, tags):

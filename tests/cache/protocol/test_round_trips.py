@@ -34,7 +34,7 @@ def trips(api, monkeypatch):
 @both_apis
 async def test_claim_carries_the_tags_and_the_shard_check(api, trips):
     assert await api.get("k", lambda: 1, tags=["t"]) == 1
-    assert trips == [["get", "get"], ["claim", "stamp", "shards"], ["publish"]]
+    assert trips == [["claim", "stamp", "shards"], ["publish"]]  # The first read bypasses the port.
 
 
 @both_apis
