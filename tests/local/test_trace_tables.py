@@ -71,7 +71,6 @@ def test_possible_table_on_stdin_needs_an_option(options, output):
     ("text", "column"),
     [
         ("1 a 512\n2 b 512\n3 a 512\n", "1"),
-        ("a 1\nb 2\na 3\n", "0"),
         ("time key size\r\n1 a 5\r\n2 b 5\r\n3 a 5\r\n", None),
         ("  time  Key  \n-----  ---\n     9  a  \n\n    10  b\n   100  a\n", None),
         ("# time key\n1 a\n2 b\n3 a\n", None),
@@ -110,3 +109,10 @@ def test_comma_in_a_table_with_spaces_is_reported(tmp_path):
     (tmp_path / "requests.log").write_text("10:00:00,123 a\n10:00:00,456 a\n")
     read_trace(tmp_path / "requests.log", column="1", warn=(warnings := []).append)
     assert "keys such as '123 a'" in warnings[0]
+
+
+@pytest.mark.parametrize(("name", "trace"), [("one.csv", [0, 1, 0]), ("one.log", [0, 0, 0])])
+def test_first_column_is_split_at_spaces_unless_the_file_is_a_csv(tmp_path, name, trace):
+    (tmp_path / name).write_text("GET /a\nGET /b\nGET /a\n")
+    assert list(read_trace(tmp_path / name, column="0", warn=(warnings := []).append)) == trace
+    assert ["if spaces separate" in each for each in warnings] == [True] * name.endswith("csv")

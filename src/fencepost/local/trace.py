@@ -60,7 +60,7 @@ def read_trace(
             if kind == "u32le":
                 trace = _read_binary(stream.read())
             else:
-                trace = _read_text(_read_lines(stream), kind, column, warn)
+                trace = _read_text(_read_lines(stream), kind, column, warn, suffix in _FORMATS)
     except (Refused, EOFError, zlib.error, lzma.LZMAError, csv.Error) as error:
         raise Refused(f"cannot read {name}: {error}") from error
     if not trace:
@@ -100,10 +100,18 @@ def _read_lines(stream: IO[bytes]) -> Iterator[str]:
 
 
 def _read_text(
-    lines: Iterator[str], kind: Format | None, column: str | None, warn: Callable[[str], None]
+    lines: Iterator[str],
+    kind: Format | None,
+    column: str | None,
+    warn: Callable[[str], None],
+    is_named_csv: bool,
 ) -> array[int]:
     first = next(filter(str.strip, lines), "")
     delimiter = _delimiter_of(first, column)
+    if delimiter == " " and is_named_csv and column == "0":
+        delimiter = (
+            ","  # A CSV file with one column has no delimiter, and its keys may have spaces.
+        )
     header = first.removeprefix("# ")  # NumPy and gnuplot write a header as a comment.
     names = [name.strip().strip('"').casefold() for name in header.split(delimiter)]
     keys: Iterator[str]
