@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from django.db import models
 from fastapi import Request, Response
 from fastapi.datastructures import QueryParams
-from sqlalchemy.orm import DeclarativeBase, Session, relationship
+from sqlalchemy.orm import DeclarativeBase, Session, make_transient_to_detached, relationship
 
 from fencepost import AsyncClient, Refused
 from fencepost.cache import Loaded
@@ -357,7 +357,7 @@ def test_advice_keeps_the_names_that_are_already_ignored(cache):
         ("viewer", "must be a list"),
         (None, "must be a list"),
         (iter(["viewer"]), "must be a list"),
-        (["veiwer"], "no such parameter; name only its parameters: topic, viewer"),
+        (["veiwer"], "no such parameter.* name only its parameters: topic, viewer"),
         ([["viewer"]], "no such parameter"),
         (["topic", "viewer"], "the template 'posts:{topic}' contains it"),
     ],
@@ -373,6 +373,11 @@ class Slotted:
     timeout: float = 5
 
 
+def attached_row(db):
+    make_transient_to_detached(row := User(id=1))
+    return db.merge(row, load=False)
+
+
 HOLDERS = {
     "itself": lambda db: db,
     "slots": Slotted,
@@ -380,6 +385,9 @@ HOLDERS = {
     "nested": lambda db: Slotted(Slotted({"orders": [db]})),
     "behind many rows": lambda db: Slotted([[User(id=n) for n in range(500)], Slotted(db)]),
     "request": lambda db: Request({"type": "http", "state": {"db": db}}),
+    "partial": lambda db: Slotted(functools.partial(print, file=db)),
+    "method": lambda db: Slotted(db.scalar),
+    "row": attached_row,
 }
 
 

@@ -202,7 +202,8 @@ def check_ignored(signature: CallSignature, ignore: object) -> list[str]:
     for name in ignore:
         if not isinstance(name, str) or name not in signature.parameters:
             raise Refused(
-                f"ignore names {name!r}, but {signature.name} has no such parameter; name only its "
+                f"ignore names {name!r}, but {signature.name} has no such parameter; if it arrives "
+                "through **kwargs, declare it as a parameter. Otherwise name only its "
                 f"parameters: {', '.join(signature.parameters) or 'it has none'}"
             )
     return [*ignore]
