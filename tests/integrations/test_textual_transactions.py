@@ -270,3 +270,20 @@ def test_group_spares_nothing_that_the_driver_rolls_back(client, postgres_url, k
         elif then == "commit()":
             user.commit()
     assert cache.peek("lamp") is None
+
+
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_unread_results_do_not_end_a_transaction_that_the_driver_has_shown(client, database_url):
+    cache, url = client.cache("prices"), create_shop(database_url).url
+
+    def work(user):
+        user.exec_driver_sql("CREATE PROCEDURE changed() SELECT 1 UNION SELECT 2")
+        user.connection.driver_connection.begin()
+        user.execute(CHANGE)
+        cache.get("own", lambda: user.scalar(PRICE))
+        for _ in user.exec_driver_sql("CALL changed()"):
+            cache.get("own", lambda: user.scalar(PRICE))
+        user.exec_driver_sql("ROLLBACK")
+        return cache.get("own", lambda: user.scalar(PRICE))
+
+    assert run_with_driver(url, "pymysql", work) == 49

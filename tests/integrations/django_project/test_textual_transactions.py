@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, close_old_connections, connection, transaction
 from pymysql.constants import CLIENT
 
 from fencepost._transactions import django as atomic
@@ -140,3 +140,61 @@ def test_cache_works_after_any_end(start, end, commits):
     notes.get("later", titles)
     cached = [key for key in ("own", "visited", "later", "login") if notes.peek(key)]
     assert cached == ["later", "login"][: 1 + commits]
+
+
+def test_invalidation_before_the_first_statement_of_a_drivers_transaction_is_repeated():
+    notes = get_client().cache("notes")
+    write("old")
+    assert atomic.of_thread() == []
+    send_through_driver("BEGIN")
+    notes.invalidate("visited")
+    write("new")
+    elsewhere(lambda: notes.get("visited", lambda: "old"))
+    connection.commit()
+    assert notes.peek("visited") is None
+
+
+def test_request_ends_a_transaction_that_the_driver_has_committed(monkeypatch):
+    titles()
+    monkeypatch.setattr(connection, "close_at", None)  # As with CONN_MAX_AGE=None.
+    lock, driver = get_client().lock("report"), connection.connection
+    send_through_driver("BEGIN")
+    with lock:
+        write("new")
+    driver.commit()
+    assert elsewhere(lock.locked_by)
+    close_old_connections()
+    assert (elsewhere(lock.locked_by), connection.connection) == (None, driver)
+
+
+def test_warning_explains_why_a_drivers_transaction_is_not_cached(caplog):
+    notes = get_client().cache("notes")
+    titles()
+    send_through_driver("BEGIN")
+    for _ in range(300):
+        notes.get("own", titles)
+    connection.rollback()
+    assert "the driver began it" in caplog.text
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+@pytest.mark.parametrize("has_flag", [True, False])
+def test_script_that_commits_leaves_no_transaction(monkeypatch, has_flag):
+    if not has_flag:
+        monkeypatch.setattr(atomic, "has_transaction", lambda _: None)
+    with connection.cursor() as cursor:
+        cursor.execute("BEGIN; UPDATE forum_post SET title = '#f00'; COMMIT;")
+    assert atomic.install(connection).current is None
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+@pytest.mark.parametrize(("end", "is_cached"), [("COMMIT", True), ("ROLLBACK", False)])
+def test_last_statement_of_an_ambiguous_script_gives_the_outcome(end, is_cached):
+    notes = get_client().cache("notes")
+    with connection.cursor() as cursor:
+        cursor.execute("BEGIN")
+        write("new")
+        notes.invalidate("own")
+        notes.set("own", "new")
+        cursor.execute(f"SELECT '#'; {end}")
+    assert bool(notes.peek("own")) == is_cached
