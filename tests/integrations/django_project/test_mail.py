@@ -663,6 +663,9 @@ def test_other_exception_shows_no_text_of_its_own(configure, work, has_cause):
         ("=?utf-8?q?Ihr_Befund?= is invalid", "... is invalid"),
         ("(https://site.test/a-b) and www.site.test are listed", "... and ... are listed"),
         ("found 482913, 482 913, a1b2 and XKQPLM", "found ... ... ... ... and ..."),
+        (json.dumps(json.dumps("Ваш тест готов")), '""... ... ...""'),
+        ("拒绝: 检查结果为阳性", "拒绝: ..."),
+        ("in notes: take two pills", "in notes: ... ... ..."),
         ("found correcthorse", "found ..."),
         ("near: the test was positive", "near: ... ... ... ..."),
         ("a\x1b[2J\r\nb", "... b"),
@@ -674,6 +677,7 @@ def test_reply_is_shown_without_the_mails_private_parts(reply, shown):
     body = "Enter 482 913 or XKQPLM, and correcthorse. Your address is verified."
     message = mail.EmailMultiAlternatives("Ihr Befund für Mai", body)
     message.attach_alternative('<p style="top: 5.7em">The test was positive.</p>', "text/html")
+    message.attach("notes.txt", "Please take two pills. Ваш тест готов. 您的检查结果为阳性。")
     assert redaction.redact(reply, message) == (shown or reply)
 
 
@@ -700,6 +704,26 @@ def test_reports_name_each_recipient_once(smtp, configure, work, kind):
     finally:
         framework.signals.task_finished.disconnect(receiver)
     assert sorted(reports) == [("7", ANN, True), ("7", BOB, True), ("7", GONE, False)]
+
+
+def test_report_names_the_messages_own_addresses_after_a_closed_connection(smtp, work):
+    reports, books = {}, "ann@bücher.test"
+
+    def receiver(task_result, **_):
+        report = delivery_report(task_result)
+        reports.update(dict.fromkeys(report.recipients, report.is_delivered))
+
+    smtp.replies = {GONE: "550 unknown", BOB: "421 closing"}
+    framework.signals.task_finished.connect(receiver)
+    try:
+        send(books, GONE, BOB)
+        work()
+        smtp.replies.clear()
+        queue().retry_now()
+        work()
+    finally:
+        framework.signals.task_finished.disconnect(receiver)
+    assert reports == {books: True, GONE: False, BOB: True}
 
 
 @needs_mailers

@@ -1,6 +1,8 @@
 """The queue, the priority and the limits of queued mail, with and without ``MAILERS``."""
 
 import importlib
+import json
+import sys
 import threading
 
 import django
@@ -14,6 +16,7 @@ from fencepost.integrations.django.tasks import framework
 from fencepost.integrations.django.tasks.options import declared
 from fencepost.jobs import RateLimit
 from integrations.django_project.forum import tasks
+from support import preloaded
 from support.servers.smtp import SmtpServer
 from support.until import until_sync
 
@@ -206,3 +209,39 @@ def test_check_warns_without_tasks_only_if_mail_is_queued(site, configure):
     site(starts=False)
     [warning] = check_mailers()
     assert (warning.id, warning.is_serious()) == ("fencepost.W004", False)
+
+
+STARTING_WORKER = """
+import json, sys, django
+from django.conf import settings
+from fencepost.jobs import RateLimit
+
+config, limit = json.loads(sys.argv[1])
+if limit:
+    config["FENCEPOST"]["EMAIL_OPTIONS"] = {"rate_limit": RateLimit(limit, per=3600)}
+settings.configure(**config)
+django.setup()
+from django.core import mail
+from django.core.management import call_command
+
+mail.DNS_NAME._fqdn, mail.outbox = "site.test", []
+if limit:
+    call_command("fencepost_worker", "--burst", verbosity=0)
+else:
+    mail.send_mass_mail([("News", "", None, ["ann@example.test"])] * 20)
+print(len(mail.outbox))
+"""
+
+
+def test_starting_worker_applies_a_new_limit_to_waiting_mails():
+    memory = "django.core.mail.backends.locmem.EmailBackend"
+    config = {
+        "SECRET_KEY": "key",
+        "INSTALLED_APPS": [app for app in settings.INSTALLED_APPS if "forum" not in app],
+        "TASKS": settings.TASKS,
+        "EMAIL_BACKEND": QUEUED,
+        "FENCEPOST": {**settings.FENCEPOST, "EMAIL_BACKEND": memory},
+    }
+    command = [sys.executable, "-c", STARTING_WORKER]
+    sent = [preloaded.DJANGO.check_output([*command, json.dumps([config, n])]) for n in (0, 2)]
+    assert [int(each) for each in sent] == [0, 2]

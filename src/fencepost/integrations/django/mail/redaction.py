@@ -14,8 +14,11 @@ _QUOTE_LENGTH: Final = 3
 """The number of consecutive words of the mail that make a quotation."""
 _MAX_PLAIN_WORD: Final = 9
 _TOKEN: Final = re.compile(r'[^\s"]+')
-_WORD: Final = re.compile(r"[^\W_]+")
+_UNSPACED: Final = "\u0e00-\u0eff\u3040-\u30ff\u3400-\u9fff"
+"""Thai, Lao, Japanese and Chinese have no spaces, so each of their characters counts as a word."""
+_WORD: Final = re.compile(rf"[{_UNSPACED}]|[^\W_{_UNSPACED}]+")
 _JSON_ESCAPE: Final = re.compile(r'(?:\\(?:u[0-9a-fA-F]{4}|[nrt"/]))+')
+_NESTED_ESCAPE: Final = re.compile(r"\\{2,}")  # A reply can quote JSON inside a JSON string.
 _LINK: Final = re.compile(r"/|\bwww\.|\?.*=|=\?|%[0-9A-F]{2}", re.IGNORECASE)
 """It also matches an encoded header, such as ``=?utf-8?q?Hello?=``."""
 _CODE: Final = re.compile(r"\d{4}|\d[^\W\d]|[^\W\d]\d|\w{32}")
@@ -28,6 +31,7 @@ def redact(reply: object, message: Any) -> str:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else str(reply)
     # A cut inside a word could leave half of a code, which would not be recognized.
     text = text if len(text) <= _MAX_READ else re.sub(r"\w+\Z", "", text[:_MAX_READ])
+    text = _NESTED_ESCAPE.sub(r"\\", text)
     text = _JSON_ESCAPE.sub(lambda escape: json.loads(f'"{escape[0]}"'), text)
     if subject := r"\s+".join(map(re.escape, str(message.subject).split())):
         text = re.sub(rf"(?<![a-z0-9]){subject}(?![a-z0-9])", _OMITTED, text, flags=re.IGNORECASE)
@@ -51,6 +55,9 @@ def redact(reply: object, message: Any) -> str:
 def _parts(message: Any) -> Iterator[object]:
     yield from (message.subject, message.body)
     yield from (content for content, _ in getattr(message, "alternatives", ()))
+    for attachment in message.attachments:
+        if isinstance(attachment, tuple):  # Otherwise it is a MIME part.
+            yield from (part for part in attachment[:2] if isinstance(part, str))
     # With Anymail, a provider puts these values into a template of its own.
     yield from (getattr(message, name, "") for name in ("merge_data", "merge_global_data"))
 

@@ -1,8 +1,11 @@
 """Give a receiver of ``task_finished`` the outcome of a queued mail."""
 
+import contextlib
 from dataclasses import dataclass, field
 from email.utils import parseaddr
 from typing import Any, Final
+
+from django.utils.encoding import punycode
 
 from fencepost.integrations.django.mail import sealing
 from fencepost.integrations.django.mail.outgoing import Outgoing
@@ -33,12 +36,23 @@ def delivery_report(task_result: Any) -> DeliveryReport | None:
     """
     if task_result.task.module_path != _TASK or not task_result.is_finished:
         return None
-    listed, sealed = task_result.args
-    outgoing: Outgoing = sealing.unseal(sealed)
+    outgoing: Outgoing = sealing.unseal(task_result.args[1])
     is_delivered = task_result.status == "SUCCESSFUL"
-    if is_delivered and task_result.return_value is not None:
-        listed = task_result.return_value
-    settled = {parseaddr(each)[1] for each in outgoing.settled}
-    addresses = [parseaddr(each)[1] or each for each in listed]
-    recipients = [address for address in addresses if address not in settled]
+    accepted = task_result.return_value if is_delivered else None
+    # An SMTP server has got these addresses in another form than the message has.
+    own = {_identity(each): _bare(each) for each in outgoing.message.recipients()}
+    selected = (outgoing.only or own) if accepted is None else accepted
+    concerned = {*map(_identity, selected)} - {*map(_identity, outgoing.settled)}
+    recipients = [address for identity, address in own.items() if identity in concerned]
     return DeliveryReport(outgoing.message, recipients, is_delivered)
+
+
+def _bare(address: object) -> str:
+    return parseaddr(str(address))[1] or str(address)
+
+
+def _identity(address: object) -> str:
+    name, _, domain = _bare(address).rpartition("@")
+    with contextlib.suppress(UnicodeError):  # The mail is dead for an invalid domain.
+        domain = punycode(domain)
+    return f"{name}@{domain.lower()}"
