@@ -22,6 +22,9 @@ EMOJI = "ALTER TABLE qa_emoji MODIFY name VARCHAR(20) NOT NULL COLLATE"
 ONE_KIND = "CREATE UNIQUE INDEX one_kind ON qa_emoji (answer_id, user_id)"
 RENAME = "ALTER TABLE qa_vote RENAME COLUMN value TO old"
 RENAME_BACK = "ALTER TABLE qa_vote RENAME COLUMN old TO value"
+TEXT_USER = """
+    ALTER TABLE qa_vote RENAME user_id TO old; ALTER TABLE qa_vote ADD user_id varchar(20)
+"""
 TRIGGER = """
     CREATE FUNCTION bump() RETURNS trigger LANGUAGE plpgsql
     AS 'BEGIN UPDATE qa_answer SET total = total + 1; RETURN NULL; END';
@@ -39,6 +42,7 @@ FAULTS = {
     "character set": ("mariadb", "emoji", {}, f"{EMOJI} utf8mb3_bin", "cannot store every kind"),
     "engine": ("mariadb", "stars", {}, None, "MyISAM"),
     "one kind": ("sqlite", "emoji", {"MULTIPLE": True}, ONE_KIND, "one row per item and user"),
+    "user's type": ("postgres", "votes", {}, TEXT_USER, "cannot compare qa_vote.user_id"),
     "trigger": ("postgres", "votes", {}, TRIGGER, "deferred trigger bump"),
     **{
         f"column on {database}": (database, "votes", {}, RENAME, "does not match its declaration")
@@ -250,3 +254,32 @@ def test_unfilled_column_waits_for_the_migration_that_fills_it(site, add_migrati
     add_migration("qa", "UPDATE qa_answer SET ups = 1")
     assert_accepted()
     migrate()
+
+
+@on_postgres
+def test_migrate_needs_no_tenant_although_the_site_does(site):
+    site.start("votes")
+    owner = f"r{uuid.uuid4().hex}"
+    run(
+        f"CREATE ROLE {owner} LOGIN",
+        f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {owner}; GRANT ALL ON SCHEMA public TO {owner}",
+        f"ALTER TABLE qa_vote OWNER TO {owner}, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+        "ALTER TABLE qa_vote ADD tenant text",
+        "CREATE POLICY tenant ON qa_vote USING (tenant = current_setting('app.tenant', true))",
+    )
+    get_engine().dispose()
+    connection.close()
+    connection.settings_dict["USER"] = owner
+    migrate()
+    with pytest.raises(CommandError, match="set that tenant"):
+        check()
+    assert "set that tenant" in doctor()[0]["text"]
+
+
+@on_sqlite
+def test_site_that_has_saved_a_like_is_not_sampled(site, monkeypatch):
+    reactions, answer, readers = site.start("votes")
+    reactions.react(answer, readers[0], site.up)
+    reactions.drain()
+    monkeypatch.setattr("fencepost.likes.sql.checks.access.unfilled_column", pytest.fail)
+    check()

@@ -6,11 +6,13 @@ application may not meet it.
 
 # Django documents Model._meta as public API.
 # ruff: noqa: SLF001
+import contextlib
 import shlex
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from django.core.checks import Error, Info
+from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, router
 from django.db.migrations.executor import MigrationExecutor
 
@@ -23,21 +25,26 @@ from fencepost.likes.sql.checks.audit import Drift
 
 
 def examine(
-    entry: LikeModels, *, only_hints: bool = False, needs_tables: bool = False
+    entry: LikeModels,
+    *,
+    only_hints: bool = False,
+    is_migration: bool = False,
+    needs_tables: bool = False,
 ) -> list[Any]:
     """Return the messages about an entry's tables.
 
     Args:
         entry: An entry of ``LIKES``.
         only_hints: Whether migrations are about to run.
+        is_migration: Whether ``migrate`` asks, which needs no tenant even if the site's processes do.
         needs_tables: Whether a missing table is an error even if no migration creates it.
     """
     store = ModelStore(entry)
     report = store.examine_tables()
     # Each test run builds a new database, whose defaults can differ from those of production.
-    is_final = not (
-        only_hints or report.may_be_migration_role or is_test_database(entry.connection)
-    )
+    is_final = not (only_hints or is_test_database(entry.connection))
+    if report.may_be_migration_role or (is_migration and report.lacks_only_a_tenant):
+        is_final = False
     errors = _errors(entry, store, report, needs_tables) if is_final else []
     hints = [*(() if errors else report.faults), *report.warnings, *_drift(entry, report.drifts)]
     # These are no warnings, so that a deploy with --fail-level WARNING goes on.
@@ -47,11 +54,13 @@ def examine(
 def _errors(
     entry: LikeModels, store: ModelStore, report: TableReport, needs_tables: bool
 ) -> list[Any]:
-    # Most sites need no client to tell, and a build may have no settings for one.
-    is_unfilled = report.unfilled is not None and store.has_never_saved(
-        engine_of(cache_of(entry.name)).shards.home.shard_id
-    )
-    if not (report.unreadable or report.faults or is_unfilled):
+    unfilled = None
+    if entry.totals and not (report.unreadable or report.faults):
+        with contextlib.suppress(ImproperlyConfigured):  # The settings name no server.
+            unfilled = store.unfilled_column(
+                lambda: engine_of(cache_of(entry.name)).shards.home.shard_id
+            )
+    if not (report.unreadable or report.faults or unfilled):
         return []
     try:
         migrations = _Migrations(entry)
@@ -69,11 +78,13 @@ def _errors(
         Error(f"{place} cannot be used: {fault}", obj=entry.model, id="fencepost.E010")
         for fault in faults
     ]
-    if is_unfilled:
+    if unfilled:
         error = Error(
             f"Most sampled items that have rows in {place} have 0 in the field "
-            f"{_field(entry, report.unfilled)}.",
-            f"If some rows are not likes, first set WHERE. Run `{_repair(entry)}` to fill the counts.",
+            f"{_field(entry, unfilled)}.",
+            f"If some rows are not likes, first set WHERE. Run `{_repair(entry)}` to fill the counts. "
+            "If it skips items whose other counts include imported or pruned likes, fill this field "
+            "from the rows in a data migration.",
             obj=entry.model,
             id="fencepost.E011",
         )

@@ -414,7 +414,20 @@ def examine(connection: Connection, tables: LikeTables) -> Iterator[str]:
             )
 
 
-def _shows_enough(connection: Connection, tables: LikeTables, table: Table) -> bool:
+def lacks_only_a_tenant(connection: Connection, tables: LikeTables) -> bool:
+    """Return whether policies hide rows, but would not if the connection had their settings."""
+    return any(_run(connection, tables, [_examine_with_settings]))
+
+
+def _examine_with_settings(connection: Connection, tables: LikeTables) -> Iterator[bool]:
+    restricted = [each for each in (tables.items, tables.likes) if may_hide_rows(connection, each)]
+    if not all(_shows_enough(connection, tables, each) for each in restricted):
+        yield all(_shows_enough(connection, tables, each, has_settings=True) for each in restricted)
+
+
+def _shows_enough(
+    connection: Connection, tables: LikeTables, table: Table, *, has_settings: bool = False
+) -> bool:
     policies = connection.execute(_POLICIES, {"table": qualified_name(connection, table)}).all()
 
     def passes(policy: Any) -> bool:
@@ -426,7 +439,7 @@ def _shows_enough(connection: Connection, tables: LikeTables, table: Table) -> b
         follows_item = table is tables.likes and {*policy.columns} == {tables.like_item.name}
         if follows_item and may_hide_rows(connection, tables.items):
             return True
-        return bool(policy.columns) and _selects_tenant(connection, policy)
+        return bool(policy.columns) and _selects_tenant(connection, policy, has_settings)
 
     granted = any(passes(policy) for policy in policies if policy.permissive)
     return granted and all(passes(policy) for policy in policies if not policy.permissive)
@@ -452,9 +465,10 @@ def _accepts_any_row(connection: Connection, tables: LikeTables, table: Table, p
     return results == {True}
 
 
-def _selects_tenant(connection: Connection, policy: Any) -> bool:
+def _selects_tenant(connection: Connection, policy: Any, has_settings: bool) -> bool:
     """Return whether a policy compares rows with the role, or with settings that have values."""
     source = f"{policy.condition} {policy.functions}"
     if settings := _SETTING.findall(source):
-        return any(connection.scalar(select(func.current_setting(name, True))) for name in settings)
+        values = (connection.scalar(select(func.current_setting(name, True))) for name in settings)
+        return has_settings or any(values)
     return bool(_ROLE.search(source))

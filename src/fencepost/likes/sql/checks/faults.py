@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, literal_column, select, text
+from sqlalchemy import Connection, bindparam, literal_column, select, text
 from sqlalchemy.exc import DBAPIError
 
 from fencepost.likes.sql.checks import access
@@ -38,7 +38,9 @@ def find_unreadable(connection: Connection, tables: LikeTables) -> Unreadable | 
     counts = [tables.items.c[each.key] for each in tables.counts.columns] if tables.counts else []
     queries = {
         tables.items: select(tables.item, *counts),
-        tables.likes: select(*tables.identity).where(tables.like_item.is_(None), tables.is_like),
+        tables.likes: select(*tables.identity, *tables.written).where(
+            tables.like_item.is_(None), tables.is_like
+        ),
     }
     for table, query in queries.items():
         if (error := _rejection(connection, query)) is None:
@@ -56,14 +58,23 @@ def find_unreadable(connection: Connection, tables: LikeTables) -> Unreadable | 
             "with a migration. Otherwise declare it with the name and the type that it has"
         )
         return Unreadable(_with_reason(problem, error))
-    error = _rejection(connection, select(tables.item).where(tables.of_item))
-    if error is None or failures.sqlstate(error) != _UNDEFINED_OPERATOR:
-        return None
-    problem = (
-        f"the database cannot compare {tables.like_item} with {tables.item}; declare both with the "
-        "types that their columns have"
-    )
-    return Unreadable(_with_reason(problem, error))
+    return _find_incomparable(connection, tables)
+
+
+def _find_incomparable(connection: Connection, tables: LikeTables) -> Unreadable | None:
+    """Find an id column whose type differs from its declaration, as only PostgreSQL minds."""
+    conditions = {f"{tables.like_item} with {tables.item}": tables.of_item}
+    for column in (tables.item, tables.like_item, tables.like_user):
+        conditions[f"{column} with an id"] = column == bindparam(None, None, type_=column.type)
+    for compared, condition in conditions.items():
+        error = _rejection(connection, select(literal_column("1")).where(condition))
+        if error is not None and failures.sqlstate(error) == _UNDEFINED_OPERATOR:
+            problem = (
+                f"the database cannot compare {compared}; declare each id with the type that its "
+                "column has"
+            )
+            return Unreadable(_with_reason(problem, error))
+    return None
 
 
 def unsuitable_tables(connection: Connection, tables: LikeTables) -> Iterator[str]:
