@@ -46,10 +46,11 @@ NAMES = {
     "commit_on_exit errors_occurred execute_wrappers get_new_connection in_atomic_block "
     "needs_rollback run_on_commit force_begin_transaction_with_broken_autocommit",
     "django.db.backends.sqlite3.base:DatabaseWrapper": "transaction_mode",
+    "django.db.models.base:Model.save_base": "raw force_insert force_update using update_fields",
     "django.db.models.base:Model._save_table": "raw cls force_insert force_update using",
     "django.db.models.deletion:Collector": "data delete",
-    "django.db.models.query:QuerySet": "_db _raw_delete",
-    "django.db.models.sql.query:Query": "distinct_fields select_for_update",
+    "django.db.models.query:QuerySet": "_db _raw_delete _result_cache",
+    "django.db.models.sql.query:Query": "deferred_loading distinct_fields select_for_update",
     "django.db.transaction:Atomic": "_from_testcase",
     "django.db.utils:DatabaseErrorWrapper": "wrapper",
     "django.db.utils:DatabaseErrorWrapper.__exit__": "self",

@@ -8,6 +8,9 @@ change is the node ``["", column]``, however deeply it is nested.
 Decoding builds the standard types in this module, and what ``Classes`` and ``by_name`` find. It imports
 only the library of a time zone. Its nesting is limited, and it builds at most ``_CELLS_PER_BYTE`` cells
 per byte.
+
+Django's instances and querysets are the exception. The root node ``["pickled", pickle, node]`` has one
+signed pickle of them all, and each node ``["django", start, count]`` refers to some of its items.
 """
 
 import collections
@@ -34,7 +37,7 @@ from fencepost._serialization.classes import Classes
 from fencepost._serialization.columns import Inexact, UnstorableAttribute
 from fencepost._serialization.dates import Standard, replaced_class
 from fencepost._serialization.hints import field_names
-from fencepost._serialization.rows import orm_rows
+from fencepost._serialization.rows import django_rows, orm_rows
 from fencepost._serialization.values import minimum_size, to_standard
 
 Column = list[Any]
@@ -142,6 +145,7 @@ def encode(
     """Return the bytes of a value, and the copy that decoding them would give.
 
     ``check`` is called with the class of each row, and of each zone of pytz or dateutil, before it is read.
+    For a queryset, it gets the model.
 
     Raises:
         Inexact: This value would come back changed.
@@ -151,11 +155,11 @@ def encode(
     try:
         try:
             encoder = _Encoder(classes, limit, check, _SCALARS)
-            data = msgspec.msgpack.encode((classes.schema, node := encoder.node([value])))
+            data = msgspec.msgpack.encode((classes.schema, node := encoder.root(value)))
         except OverflowError, UnicodeEncodeError:
             # An integer is huge, or a string has a surrogate.
             encoder = _Encoder(classes, limit, check, _SCALARS - {int, str})
-            data = msgspec.msgpack.encode((classes.schema, node := encoder.node([value])))
+            data = msgspec.msgpack.encode((classes.schema, node := encoder.root(value)))
     except _TooManyParts:
         if (size := minimum_size(value)) > limit:
             raise TooLarge(size) from None
@@ -194,6 +198,7 @@ class _Encoder:
         self._records: Column = []  # An id is unique only while its object exists.
         self._numbers: dict[int, int] = {}
         self._named: dict[Any, type] = {}
+        self._pickled: Column = []
         self.immutable: dict[int, tuple[Node, Column]] = {}
 
     def _count(self, size: int) -> None:
@@ -218,6 +223,14 @@ class _Encoder:
     def _shares(self, node: Node, values: Column) -> Node:
         self.immutable[id(node)] = node, values
         return node
+
+    def root(self, value: Any) -> Node:
+        """Return the node of a whole value."""
+        node = self.node([value])
+        if not self._pickled:
+            return node
+        self._count(len(data := django_rows.dumps(self._pickled)))
+        return "pickled", data, node
 
     def node(self, values: Column) -> Node:
         """Return the node of a column."""
@@ -319,6 +332,11 @@ class _Encoder:
         return ("fields", ("", [plain]), changed) if changed else ("", [mapping])
 
     def _objects(self, cls: Any, values: Column) -> Node:
+        if django_rows.is_pickled(cls):
+            for model in {*map(django_rows.model_of, values)}:
+                self._check(model)
+            self._pickled += values
+            return "django", len(self._pickled) - len(values), len(values)
         if orm_rows.is_row_class(cls):
             self._check(cls)
             if orm_rows.mapper_of(cls):
@@ -458,6 +476,7 @@ class _Decoder:
         self._depth = 0
         self._records: Column = []
         self._links: Column = []
+        self._pickled: Column = []
 
     def value(self, node: Node) -> Any:
         """Return the only value of a node, or raise ValueError."""
@@ -489,6 +508,13 @@ class _Decoder:
         if self._cells < 0 or type(values) is not list:
             raise ValueError("the value has more parts than its bytes allow")
         return values
+
+    def _read_pickled(self, _: str, data: bytes, node: Node) -> Column:
+        self._pickled = django_rows.loads(data)
+        return self.column(node)
+
+    def _read_django(self, _: str, start: int, number: int) -> Column:
+        return self._pickled[start : start + number]
 
     def _read_copy(self, _: str, node: Node) -> Column:
         return self.column(node)

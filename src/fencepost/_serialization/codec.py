@@ -3,7 +3,8 @@
 One letter records the format of each value, so a reader with other settings can still decode it:
 
 - ``m`` is msgpack and ``j`` is JSON.
-- ``c`` is the format of ``by_column``, for values that the first two would change.
+- ``c`` is the format of ``by_column``, for values that the first two would change. It has a signed
+  pickle of any Django instances and querysets.
 - ``x`` is the format of ``exact``. It replaces ``c`` for a value that is not saved elsewhere.
 - ``p`` is an HMAC-SHA256 and a pickle. Only a codec that has the secret reads or writes it.
 - ``M``, ``J``, ``C``, ``X`` and ``P`` are the same formats in a zstd frame.
@@ -29,7 +30,7 @@ from fencepost._serialization.columns import Inexact
 from fencepost._serialization.dates import replaced_class
 from fencepost._serialization.exact import ExactFormat
 from fencepost._serialization.instances import SCALAR_BASES
-from fencepost._serialization.rows import orm_rows
+from fencepost._serialization.rows import django_rows, orm_rows
 from fencepost._serialization.rows.declared_rows import DeclaredRows, is_database_error
 from fencepost.errors import Refused
 
@@ -77,8 +78,9 @@ class Codec[T]:
 
     Args:
         type: The type of the values. Builtins, dataclasses, attrs classes, Structs, TypedDicts,
-            pydantic models, enums, times, ``UUID`` and ``Decimal`` are supported. Values are checked
-            against it, and compatible ones are converted. With None, each value keeps its own type.
+            pydantic models, enums, times, ``UUID`` and ``Decimal`` are supported, and so are Django's
+            models. Values are checked against it, and compatible ones are converted. With None, each
+            value keeps its own type.
         format: ``msgpack``, ``json``, or ``pickle`` for any other object, such as a data frame.
             A pickled value is not checked against ``type``.
         secret: The key with which pickles are signed, so that access to the server is not enough to
@@ -160,6 +162,10 @@ class Codec[T]:
         classes = [cls for _, cls in hints.declared_types(self._type)]
         has_rows = any(map(orm_rows.mapper_of, classes))
         return has_rows, any(hasattr(cls, "model_validate") for cls in classes)
+
+    @functools.cached_property
+    def _allowed_models(self) -> tuple[type, ...]:
+        return django_rows.allowed_models(self._type)
 
     @functools.cached_property
     def _open_dict(self) -> str | None:
@@ -401,6 +407,8 @@ class Codec[T]:
             if issubclass(cls, dt.tzinfo):
                 if self._is_durable:  # The format of ``exact`` would keep only its offset.
                     raise Inexact(f"its time zone is a {cls.__name__}; use a zone of zoneinfo")
+            elif django_rows.is_pickled(cls):
+                self._check_model(cls)
             elif not converted and self._rows.must_convert(cls):
                 raise _UndeclaredRow
 
@@ -408,6 +416,8 @@ class Codec[T]:
             data, result = by_column.encode(value, self._classes, self.max_bytes, check)
         except _UndeclaredRow:
             data = None
+        except Refused:
+            raise
         except by_column.TooLarge as error:
             self._check_size(error.args[0])
             raise
@@ -416,6 +426,26 @@ class Codec[T]:
         if data is None:
             return self._exactly(self._rows.convert(value), converted=True)
         return self._for_every_flusher(value) if self._is_durable else ("c", data, result)
+
+    def _check_model(self, model: type) -> None:
+        """Raise ``Refused`` unless this codec may store the instances of a Django model."""
+        name = model.__name__
+        if self._is_durable:
+            raise Refused(
+                f"a {name} of Django cannot be written behind, because a new SECRET_KEY or a new "
+                "field would lose the value; write its fields as a dict"
+            )
+        if self._writable is not None:
+            raise Refused(
+                f"a {name} of Django cannot be written to the key of a cached function, because it "
+                "may hold what one view has added; save it, and call the function's invalidate()"
+            )
+        if not issubclass(model, self._allowed_models):
+            raise Refused(
+                f"{self._subject} cannot be stored: it has a {name} of Django, but its type names "
+                f"other classes; if readers may see all columns, name {name} in that type. "
+                "Otherwise convert it to a class that has only the public fields"
+            )
 
     def _refusal(self, value: Any, error: Exception) -> Refused:
         problem = f"{self._subject} ({type(value).__name__}) cannot be stored: {error}"
@@ -441,8 +471,13 @@ class Codec[T]:
 
     def _decode_columns(self, data: bytes) -> Any:
         schema, value = by_column.decode(data, self._classes)
-        is_checked = schema == self._classes.schema or self._type in (Any, object)
-        return value if is_checked else self._convert(value)
+        if schema == self._classes.schema:
+            return value
+        if self._from_annotation and any(
+            map(django_rows.is_pickled, {*map(type, values.parts_of(value))})
+        ):  # The writer has not imported the function, so it could not refuse the value.
+            raise ValueError("a cached function returns only its own Django instances")
+        return value if self._type in (Any, object) else self._convert(value)
 
     def _pickle(self, value: T) -> tuple[str, bytes, T]:
         try:

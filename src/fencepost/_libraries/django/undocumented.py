@@ -25,6 +25,11 @@ from typing import Any, Final
 from fencepost._libraries.django import loaded
 
 _SAVE_TABLE_PARAMETERS: Final = ("raw", "cls", "force_insert", "force_update", "using")
+_MODEL_PARAMETERS: Final = {
+    "save": ("force_insert", "force_update", "using", "update_fields"),
+    "save_base": ("raw", "force_insert", "force_update", "using", "update_fields"),
+    "refresh_from_db": ("using", "fields", "from_queryset"),
+}
 _remembered_settings: dict[str, Any] = {}
 
 
@@ -283,6 +288,21 @@ def set_return_value(result: Any, value: object) -> None:
 
 
 # Querysets and deletions
+
+
+def model_arguments(method: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a call to a method of ``Model`` by their names."""
+    return dict(zip(_MODEL_PARAMETERS[method], args, strict=False)) | kwargs
+
+
+def has_run(rows: Any) -> bool:
+    """Return whether a queryset holds its results."""
+    return rows._result_cache is not None
+
+
+def defers_fields(rows: Any) -> bool:
+    """Return whether a queryset has ``only()`` or ``defer()``. It may also be a manager."""
+    return bool(rows.all().query.deferred_loading[0])
 
 
 def write_alias(rows: Any) -> str:
