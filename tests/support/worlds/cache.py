@@ -6,6 +6,8 @@ import dataclasses
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from fencepost._core import commands
 from fencepost._core.keys import CacheKeys, cache_prefix
 from fencepost._core.port import Port
@@ -171,7 +173,7 @@ class CacheWorld:
             truth.state = truth.state._replace(loads=truth.state.loads + 1)
             return source.state.value
 
-        background = read._replace(optional=True, background=True)
+        background = replace(read, optional=True, background=True)
 
         async def work(io: SimPort) -> Any:
             old = Lookup("early", unpacked(seen))
