@@ -176,6 +176,52 @@ def test_hit_in_a_second_slot_takes_the_fast_path(cache, monkeypatch):
     assert price("42") == 1
 
 
+def count_reads(client, monkeypatch):
+    """Return a list that gets the number of calls in each round trip of the fast path."""
+    sizes, transport = [], type(client._transport())
+    run_all, run_shared = transport.all, transport.run_shared
+    monkeypatch.setattr(
+        transport, "all", lambda self, calls: sizes.append(len(calls)) or run_all(self, calls)
+    )
+    monkeypatch.setattr(
+        transport, "run_shared", lambda self, call: sizes.append(1) or run_shared(self, call)
+    )
+    return sizes
+
+
+@pytest.mark.parametrize("tags", [[], ["prices"]])
+def test_hit_in_a_second_slot_takes_one_round_trip(client, cache, monkeypatch, tags):
+    price = counting(cache, tags=tags)
+    assert (price(42), price("42")) == (0, 1)
+    sizes = count_reads(client, monkeypatch)
+    assert (price(42), price("42")) == (0, 1)
+    cache._local.headers.clear()  # A site has more keys than headers.
+    assert price("42") == 1
+    assert sizes == [1 + len(tags), 2 + len(tags), 2 + len(tags)]
+
+
+async def test_async_hit_in_a_second_slot_takes_one_round_trip(server_url, namespace, monkeypatch):
+    async with AsyncClient.from_url(server_url, namespace=namespace, timeout=60) as client:
+
+        @client.cache("app", beta=0).cached()
+        async def show(value) -> str:
+            return repr(value)
+
+        assert [await show(42), await show("42")] == ["42", "'42'"]
+        sizes = count_reads(client, monkeypatch)
+        assert (await show("42"), sizes) == ("'42'", [2])
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_slot_that_is_read_with_its_entry_misses_no_change(open_client, cache, change):
+    price = counting(cache, tags=["prices"])
+    assert [price(id) for id in (42, "42", "42")] == [0, 1, 1]
+    other = open_client().cache("app", beta=0, intent=600)
+    change(other, counting(other, tags=["prices"]))
+    price(42)
+    assert price("42") > 1
+
+
 async def test_async_calls_that_miss_together_get_their_own_results(
     server_url, namespace, monkeypatch
 ):
