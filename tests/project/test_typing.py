@@ -55,6 +55,8 @@ async def main() -> None:
     kind: type[int] = first([type(1)])
     first([None])
     Shop.size.invalidate(Shop(), 1)
+    prices: list[float] = price.many([1, 2])
+    units: list[int] = await stock.many(range(2)) + Shop.size.many([1], self=Shop())
     numbers.set(uuid4(), 1, ttl=minute)
     welcome.send(1)
     seconds: float = NearOptions(ttl=minute).ttl
@@ -74,6 +76,10 @@ async def main() -> None:
     numbers.set("k", "one")  # mistake
     numbers.set_many({"k": "one"})  # mistake
     price("1")  # mistake
+    price.many(1)  # mistake
+    price.many([1], "EUR")  # mistake
+    price.many([1])[0].upper()  # mistake
+    (await stock.many([1]))[0].upper()  # mistake
     price(1).upper()  # mistake
     (await stock(1)).upper()  # mistake
     first([1]).upper()  # mistake

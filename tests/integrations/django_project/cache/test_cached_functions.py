@@ -80,6 +80,30 @@ def test_each_visitor_gets_their_own_result_and_one_invalidation_reaches_all(nat
 
 
 @each_state
+def test_many_gives_each_visitor_their_own_results(native, select, names):
+    cached = native.cache("pages", beta=0).cached()(page)
+    found = [select(name)(cached.many)([1, 2]) for name in names * 2]
+    assert all(name in text for name, texts in zip(names * 2, found, strict=True) for text in texts)
+    assert len(loads) == 4
+
+
+async def test_async_many_has_the_tenant_of_its_request(server_url, namespace):
+    async with AsyncClient.from_url(server_url, namespace=namespace) as client:
+        cache = client.cache("pages", beta=0)
+
+        @cache.cached()
+        async def owner(number: int) -> str:
+            return await sync_to_async(current)()
+
+        with with_tenants():
+            for name in ("acme", "globex") * 2:
+                async with ThreadSensitiveContext():
+                    await sync_to_async(setattr)(local, "tenant", name)
+                    assert await owner.many([1, 2]) == [name, name]
+        assert cache.stats()["loads"] == 4
+
+
+@each_state
 @pytest.mark.parametrize("key", [None, "page", lambda number: "page"])
 def test_ignored_argument_keeps_visitors_apart(native, select, names, key):
     cached = native.cache("pages", beta=0).cached(key, ignore=["number"])(page)
