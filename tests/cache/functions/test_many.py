@@ -294,3 +294,19 @@ async def test_async_misses_load_in_turn_and_hits_share_a_round_trip(server_url,
         assert (steps, sizes) == ([2, 2, 0, 0, 1, 1, 3, 3, 1, 1], [4])
         with pytest.raises(Refused):
             await Shop.price.many("12", self=Shop())
+
+
+@pytest.mark.parametrize("is_control", [False, True], ids=["protected", "control"])
+def test_decorator_above_cached_is_not_skipped(cache, monkeypatch, is_control):
+    def forbidden(function):
+        return functools.wraps(function)(lambda id: pytest.fail("forbidden"))
+
+    if is_control:
+        monkeypatch.setattr(decorator, "Members", dict)
+    inner = cache.cached("invoice:{id}")(lambda id: id)
+    invoice = forbidden(forbidden(inner))
+    refusal = pytest.raises(Refused, match="call the function in a loop")
+    with contextlib.nullcontext() if is_control else refusal:
+        assert invoice.many([1, 2]) == [1, 2]
+    assert inner.many([1, 2]) == [1, 2]
+    assert invoice.key(1) == inner.key(1)
