@@ -49,6 +49,7 @@ NAMES = {
     "django.db.models.base:Model.save_base": "raw force_insert force_update using update_fields",
     "django.db.models.base:Model._save_table": "raw cls force_insert force_update using",
     "django.db.models.deletion:Collector": "data delete",
+    "django.db.models.fields.related_descriptors:ForwardOneToOneDescriptor": "get_object",
     "django.db.models.query:QuerySet": "_db _raw_delete _result_cache",
     "django.db.models.sql.query:Query": "deferred_loading distinct_fields select_for_update",
     "django.db.transaction:Atomic": "_from_testcase",

@@ -38,7 +38,7 @@ from fencepost._serialization.columns import Inexact, UnstorableAttribute
 from fencepost._serialization.dates import Standard, replaced_class
 from fencepost._serialization.hints import field_names
 from fencepost._serialization.rows import django_rows, orm_rows
-from fencepost._serialization.values import minimum_size, to_standard
+from fencepost._serialization.values import minimum_size, parts_of, to_standard
 
 Column = list[Any]
 Node = Any
@@ -408,6 +408,9 @@ class _Encoder:
         return places, [*map(list, distinct)]
 
     def _attributes(self, cls: Any, attributes: Column) -> Node:
+        if django_rows.has_models():
+            for name in {*chain.from_iterable(attributes)}:
+                _keep_instances_public(cls, name, (each.get(name) for each in attributes))
         try:
             return self.node(attributes)
         except Inexact, UnstorableAttribute:
@@ -419,6 +422,8 @@ class _Encoder:
 
     def _attribute(self, cls: Any, name: str, cells: Column) -> Node:
         """Encode one attribute. Only a declared field makes the whole class impossible to store."""
+        if django_rows.has_models():
+            _keep_instances_public(cls, name, cells)
         try:
             return self.node(cells)
         except Inexact, UnstorableAttribute:
@@ -441,6 +446,18 @@ def _resembles_a_builtin(value: Any) -> bool:
     if _slots(cls) and issubclass(cls, (*instances.SCALAR_BASES,)):
         return True
     return isinstance(value, Mapping) or to_standard(value) is not None
+
+
+def _keep_instances_public(cls: Any, name: str, cells: Iterable[Any]) -> None:
+    """Raise ``Inexact`` for a Django instance outside a class's fields, which may hide its columns."""
+    if _is_public_field(cls, name):
+        return
+    for kind in {*map(type, parts_of([*cells]))}:
+        if django_rows.is_pickled(kind):
+            raise Inexact(
+                f"{cls.__name__}.{name} holds a {kind.__name__} of Django, but is no public field; "
+                "if readers may see all its columns, make it one. Otherwise leave it out of the value"
+            )
 
 
 def _is_public_field(cls: Any, name: str) -> bool:

@@ -295,6 +295,18 @@ def model_arguments(method: str, args: Sequence[Any], kwargs: dict[str, Any]) ->
     return dict(zip(_MODEL_PARAMETERS[method], args, strict=False)) | kwargs
 
 
+def after_related_lookup(descriptor: Any, observe: Callable[[Any, Any], None]) -> None:
+    """Pass an instance and its related object to ``observe``, whenever a relation finds that object."""
+    get_object = descriptor.get_object
+
+    def observed(instance: Any) -> Any:
+        related = get_object(instance)
+        observe(instance, related)
+        return related
+
+    descriptor.get_object = observed
+
+
 def has_run(rows: Any) -> bool:
     """Return whether a queryset holds its results."""
     return rows._result_cache is not None

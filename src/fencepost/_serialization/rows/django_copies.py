@@ -7,7 +7,7 @@ The check is in ``save_base()``. That follows the model's own ``save()``, which 
 precedes the signals and the transaction, so a refusal changes nothing.
 """
 
-# ruff: noqa: SLF001 (Django documents _meta and _state.)
+# ruff: noqa: SLF001 (Django documents _meta, _state and _base_manager.)
 
 import functools
 from collections.abc import Callable, Iterable
@@ -44,11 +44,19 @@ class _Mark:
 
 
 def mark(instances: Iterable[Any]) -> None:
-    """Make the instances that have a row refuse a whole ``save()``."""
+    """Make the instances that have a primary key refuse a whole ``save()`` over its row."""
     for instance in instances:
-        if not instance._state.adding:
-            keys = [getattr(instance, name) for name in _guard(instance.__class__)]
-            setattr(instance._state, _MARK, _Mark(keys))
+        model = instance.__class__
+        if instance._state.adding and all(vars(instance).get(n) is None for n in key_names(model)):
+            continue
+        keys = [getattr(instance, name) for name in _guard(model)]
+        setattr(instance._state, _MARK, _Mark(keys))
+
+
+def key_names(model: Any) -> list[str]:
+    """Return the attributes of the primary keys of a model's tables, in the order of its fields."""
+    composite = getattr(model._meta, "pk_fields", ())  # Those are not primary_key.
+    return [f.attname for f in model._meta.concrete_fields if f.primary_key or f in composite]
 
 
 @functools.cache
@@ -56,7 +64,22 @@ def _guard(model: Any) -> list[str]:
     """Wrap the methods of a model, and return the name of the primary key of each of its tables."""
     _wrap(model, "save_base", _save_base)
     _wrap(model, "refresh_from_db", _refresh_from_db)
+    for table in _tables(model):
+        for link in filter(None, table._meta.parents.values()):
+            _guard_parent(getattr(table, link.name))
     return [table._meta.pk.attname for table in _tables(model)]
+
+
+@functools.cache
+def _guard_parent(descriptor: Any) -> None:
+    """Mark the parent of a copy, which Django builds from the copy's columns if it has them all."""
+
+    def mark_parent(child: Any, parent: Any) -> None:
+        needed = {field.attname for field in parent._meta.concrete_fields}
+        if getattr(child._state, _MARK, None) and needed.isdisjoint(child.get_deferred_fields()):
+            mark([parent])
+
+    undocumented.after_related_lookup(descriptor, mark_parent)
 
 
 @functools.cache
@@ -90,7 +113,7 @@ def _save_base(copy: Any, save_base: Any, args: tuple[Any, ...], kwargs: dict[st
     given = undocumented.model_arguments("save_base", args, kwargs)
     if not _is_whole(copy, given.get("update_fields")):
         return save_base(*args, **kwargs)
-    if _updates_its_row(copy, given.get("force_insert")):
+    if _updates_its_row(copy, given.get("force_insert"), given.get("using")):
         raise Refused(
             f"this {type(copy).__name__} is a copy from a cache, so a whole save() could undo newer "
             "changes to its row; if you know which fields have changed, pass them as update_fields. "
@@ -110,15 +133,21 @@ def _is_whole(copy: Any, update_fields: Iterable[str] | None) -> bool:
     return {field.attname for field in _loaded_fields(copy)}.issubset(update_fields)
 
 
-def _updates_its_row(copy: Any, force_insert: Any) -> bool:
+def _updates_its_row(copy: Any, force_insert: Any, using: str | None) -> bool:
     model = copy._meta.concrete_model
     inserted = (model,) if force_insert is True else force_insert or ()
     keys = getattr(copy._state, _MARK).keys
-    return any(
-        # A form or a URL may have given the same key as text.
-        str(getattr(copy, table._meta.pk.attname)) == str(key) and not issubclass(table, inserted)
+    same_keys = [
+        (table, key)
         for table, key in zip(_tables(model), keys, strict=False)
-    )
+        # A form or a URL may have given the same key as text.
+        if str(getattr(copy, table._meta.pk.attname)) == str(key)
+        and not issubclass(table, inserted)
+    ]
+    if copy._state.adding or using not in (None, copy._state.db):  # This may be an insert.
+        rows = (table._base_manager.using(using).filter(pk=key) for table, key in same_keys)
+        return any(each.exists() for each in rows)
+    return bool(same_keys)
 
 
 def _refresh_from_db(copy: Any, refresh: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -143,9 +172,9 @@ def _tables(model: Any) -> list[Any]:
 
 def _loaded_fields(copy: Any) -> list[Any]:
     """Return the fields of the columns that a whole ``save()`` would update."""
-    keys = getattr(copy._meta, "pk_fields", ())  # Those of a composite key are not primary_key.
+    keys = key_names(type(copy))
     return [
         field
         for field in copy._meta.concrete_fields
-        if field.attname in vars(copy) and not (field.primary_key or field in keys)
+        if field.attname in vars(copy) and field.attname not in keys
     ]

@@ -13,8 +13,9 @@ import hmac
 import io
 import pickle
 import sys
+from collections.abc import Container
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from fencepost._libraries.django import loaded, undocumented
 from fencepost._serialization import hints
@@ -33,6 +34,11 @@ def _base(name: str) -> Any:
 def is_pickled(cls: type) -> bool:
     """Return whether a class is a model, or that of a queryset."""
     return issubclass(cls, (_base("Model"), _base("QuerySet")))
+
+
+def has_models() -> bool:
+    """Return whether a value could contain an instance at all."""
+    return bool(_base("Model"))
 
 
 def model_of(part: Any) -> type:
@@ -77,17 +83,32 @@ def _has_fields(cls: type) -> bool:
 
 
 class _Pickler(pickle.Pickler):
-    """Notes the models and the instances that it meets, and runs no queryset."""
+    """Notes the models and the instances that it meets, and runs no queryset.
 
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file, _PROTOCOL)
+    Args:
+        hidden: The ``id()`` of each instance of which only the primary key is stored.
+    """
+
+    def __init__(self, hidden: Container[int] = ()) -> None:
+        self.buffer = io.BytesIO()
+        super().__init__(self.buffer, _PROTOCOL)
         self._model, self._queryset = _base("Model"), _base("QuerySet")
+        self._hidden = hidden
         self.models: set[Any] = set()
         self.instances: list[Any] = []
+        self.has_querysets = False
+
+    def add(self, parts: list[Any]) -> Self:
+        self.dump((parts, self.instances))  # The list is complete when its turn comes.
+        return self
 
     def reducer_override(self, value: Any) -> Any:
         if issubclass(kind := type(value), self._model):
             self.models.add(kind)
+            if id(value) in self._hidden:
+                names = django_copies.key_names(kind)
+                keys = [getattr(value, name) for name in names]
+                return kind.from_db, (value._state.db, names, keys)  # noqa: SLF001
             self.instances.append(value)
         elif issubclass(kind, self._queryset):
             if not undocumented.has_run(value):
@@ -96,7 +117,29 @@ class _Pickler(pickle.Pickler):
                     "rows, put list() around it. Otherwise leave it out of the value"
                 )
             self.models.add(value.model)
+            self.has_querysets = True
+            return self._reduce_queryset(value)
         return NotImplemented
+
+    def _reduce_queryset(self, _: Any) -> Any:
+        return NotImplemented
+
+
+class _ResultsOnly(_Pickler):
+    """Meets only the results of each queryset, and not the instances that its query refers to."""
+
+    def _reduce_queryset(self, queryset: Any) -> Any:
+        return list, (), None, iter(queryset)
+
+
+def _pickled(parts: list[Any]) -> _Pickler:
+    """Pickle some parts. ``user.posts.values("title")`` must not store the user's password hash."""
+    pickler = _Pickler().add(parts)
+    if pickler.has_querysets:
+        visible = _ResultsOnly().add(parts).instances
+        if hidden := {*map(id, pickler.instances)} - {*map(id, visible)}:
+            return _Pickler(hidden).add(parts)
+    return pickler
 
 
 def dumps(parts: list[Any]) -> bytes:
@@ -109,16 +152,15 @@ def dumps(parts: list[Any]) -> bytes:
     from django.conf import settings
     from django.db import Error
 
-    pickler = _Pickler(buffer := io.BytesIO())
     try:
-        pickler.dump((parts, pickler.instances))  # The list is complete when its turn comes.
+        pickler = _pickled(parts)
         layouts = {}
         for model in pickler.models:
             if apps.get_model(label := model._meta.label) is not model:  # noqa: SLF001
                 raise Inexact(f"its {label} is not the installed model, as in a migration")
             layouts[label] = _layout(model)
         has_deferred = any(each.get_deferred_fields() for each in pickler.instances)
-        data = pickle.dumps((layouts, has_deferred), _PROTOCOL) + buffer.getvalue()
+        data = pickle.dumps((layouts, has_deferred), _PROTOCOL) + pickler.buffer.getvalue()
         return _sign(data, settings.SECRET_KEY) + data
     except Inexact, Error:
         raise

@@ -289,3 +289,43 @@ def test_instance_is_no_argument_and_a_page_is_no_result(shop, native):
         native.cached()(lambda product: product.name)(shop.Product.objects.get())
     with pytest.raises(Refused, match="Page is not"):
         returning(native, lambda: Paginator(shop.Product.objects.order_by("pk"), 1).page(1))()
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        lambda brand, products: brand.products.values("name"),
+        lambda brand, products: products.filter(brand=brand).values("name"),
+        lambda brand, products: products.filter(brand__in=[brand]).values("name"),
+    ],
+    ids=["manager", "filter", "in"],
+)
+def test_queryset_stores_only_the_key_of_an_instance_in_its_query(shop, native, query):
+    brand = shop.Brand.objects.get()
+    rows = query(brand, shop.Product.objects)
+    assert b"Lux" in pickle.dumps(rows)  # Control.
+    assert b"Lux" not in django_rows.dumps([rows])
+    copy = hit_of(native, lambda: rows)
+    assert [*copy] == [*copy.filter(name="Lamp")] == [{"name": "Lamp"}]
+
+
+def test_empty_queryset_of_a_relation_can_run_again(shop, native):
+    brand = shop.Brand.objects.create(name="New")
+    copy = hit_of(native, brand.products.all)
+    brand.products.create(name="Desk")
+    assert ([*copy], copy.all().get().brand.name) == ([], "New")
+
+
+class Private(pydantic.BaseModel):
+    name: str = "Lux"
+    _brand: Any = None
+
+
+@pytest.mark.parametrize("create", [Private, lambda: Public("Lux")])
+@pytest.mark.parametrize("is_annotated", [False, True])
+def test_instance_in_a_private_attribute_is_not_cached(shop, native, create, is_annotated):
+    value = create()
+    value._brand = shop.Brand.objects.get()
+    function = returning(native, lambda: [value], list[type(value)] if is_annotated else Any)
+    assert function()[0].name == "Lux"
+    assert function.entry().status != "hit"

@@ -1,5 +1,6 @@
 """A whole ``save()`` of a cached instance is refused, because it would write old columns back."""
 
+import contextlib
 import copy
 import pickle
 import subprocess
@@ -326,3 +327,29 @@ def test_cached_user_of_a_request_is_not_reactivated_and_other_models_get_no_wra
 ):
     output = subprocess.check_output([sys.executable, "-c", SITE, server_url, namespace], text=True)
     assert output.splitlines() == ["refused", "refused Ann False", "True"]
+
+
+@pytest.mark.parametrize("has_row", [False, True])
+def test_unsaved_copy_may_only_insert_its_row(shop, cached, has_row):
+    default = cached(shop.Product(pk=2, name="Default"))
+    if has_row:
+        shop.Product.objects.create(pk=2, name="Chosen")
+    with refused() if has_row else contextlib.nullcontext():
+        default.save()
+    assert shop.Product.objects.get(pk=2).name == ("Chosen" if has_row else "Default")
+
+
+def test_parent_of_a_copy_is_a_copy(shop, cached):
+    book = cached(shop.Book.objects.create(name="Guide"))
+    with refused():
+        book.product_ptr.save()
+    shop.Book.objects.get().product_ptr.save()
+
+
+def test_copy_from_another_database_may_only_insert_its_row(shop, lamp):
+    lamp._state.db = "replica"
+    with refused():
+        lamp.save(using="default")
+    shop.Product.objects.all().delete()
+    lamp.save(using="default")
+    assert stored(shop) == ("Lamp", True)
