@@ -15,6 +15,7 @@ from compat.prices import PRICES, Price, greeting, price
 from fencepost import Client
 from fencepost.jobs import Backoff, ConcurrencyLimit, outbox
 from fencepost.sql.gate import SqlGate
+from support.until import until_sync
 
 
 @dataclass
@@ -203,6 +204,29 @@ class Site:
         outbox.Relay(self.client, self.engine).once()
         self.queue.worker().run(burst=True)
         return self.sent
+
+    def send_chain(self):
+        from fencepost.jobs import PREVIOUS  # The last release has no chains.
+
+        stages = (self.crawl.message("a1"), self.describe.message(PREVIOUS))
+        return self.queue.chain.send(*stages).id
+
+    def start_chain(self):
+        """Let the chain send its next stage, and leave the steps to the other release."""
+        worker = self.queue.worker(concurrency=1)
+        self.client.observe(lambda event: type(event).__name__ == "JobSent" and worker.stop())
+        worker.run(burst=True)
+
+    def work_until_postponed(self, id):
+        with self.queue.worker():
+            until_sync(lambda: self.queue.handle(id).status().counts.reason)
+        return self.state(id)
+
+    def state(self, id):
+        return self.queue.handle(id).status().state
+
+    def run_now(self, id):
+        self.queue.handle(id).move()
 
     def waiting(self):
         counts = self.queue.count()

@@ -107,6 +107,20 @@ def test_each_job_runs_once_in_the_other_release(pair):
     assert first.work() == []
 
 
+def test_last_release_postpones_a_chain_and_runs_its_steps(processes, pair):
+    old, new = processes.old, processes.new
+    id = new.send_chain()
+    assert old.work_until_postponed(id) == "due"
+    new.run_now(id)
+    new.start_chain()
+    assert old.work() == ["a1"]
+    new.run_now(id)  # The last release wakes no chain, which would otherwise wait for 30 s.
+    old.work()  # A burst worker dead-letters an unknown task at once.
+    assert old.dead() == ["this worker has no task 'fencepost.chain'"]
+    old.replay()
+    assert (new.work(), new.state(id)) == (["None"], "done")
+
+
 def test_limited_jobs_of_both_releases_keep_their_order(pair):
     first, second = pair
     first.send_limited("a1")

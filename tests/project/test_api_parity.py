@@ -34,6 +34,7 @@ PAIRS = [
     (jobs.Jobs, jobs.AsyncJobs),
     (jobs.JobHandle, jobs.AsyncJobHandle),
     (jobs.SyncTask, jobs.AsyncTask),
+    (jobs.ChainTask, jobs.AsyncChainTask),
     (jobs.SyncTiming, jobs.AsyncTiming),
     (jobs.DeadJobs, jobs.AsyncDeadJobs),
     (jobs.Worker, jobs.AsyncWorker),

@@ -19,6 +19,7 @@ from fencepost.dashboard.pages import requested_view, url
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.jobs import CancelResult, QueueOptions, inspect, protocol
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.chains.cancel import cancel as cancel_job
 from fencepost.jobs.cron import registry
 from fencepost.jobs.dead import replay_dead
 from fencepost.jobs.task import stored_id
@@ -137,7 +138,7 @@ async def _cancel(request: Request, monitor: Monitor) -> str:
     digest = request.query_params.get("digest", "")
     # The operator has not seen a job that died or was replaced after the page was loaded.
     cancel = partial(
-        protocol.cancel, timeout=client._wire_options.timeout, keep_dead=True, digest=digest
+        cancel_job, timeout=client._wire_options.timeout, keep_dead=True, digest=digest
     )
     result = await monitor.run(cancel, client.port, queue.context, stored_id(id), running)
     if result is CancelResult.RUNNING:

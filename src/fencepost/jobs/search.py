@@ -15,6 +15,7 @@ from fencepost._core.keys import unescape
 from fencepost._core.port import Port
 from fencepost.jobs import inspect
 from fencepost.jobs.binding import QueueBinding
+from fencepost.jobs.encoding.chain import CHAIN_TASK
 from fencepost.jobs.encoding.record import record_digest, unpack_for_display
 from fencepost.jobs.inspect import FoundJob, StoredJob
 from fencepost.jobs.limits import PARKED
@@ -159,6 +160,8 @@ class Search:
         if self.to_cancel:
             has_run = counts.tries or counts.crashes or counts.unseen
             if not has_run or (body.task.startswith(INTERNAL_PREFIX) and not self.selection.task):
+                return None
+            if body.task == CHAIN_TASK:  # Only a cancellation by its id also reaches its steps.
                 return None
         if not self.selection.selects(id, body, counts.reason):
             return None

@@ -1,12 +1,14 @@
-"""The sync and async task objects that ``@queue.job()``, ``cron()`` and ``every()`` return."""
+"""The sync and async task objects of ``@queue.job()``, ``cron()``, ``every()`` and ``chain``."""
 
 from datetime import UTC, datetime
+from typing import Any
 
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
+from fencepost.jobs.chains.task import BaseChainTask, StageMessages
 from fencepost.jobs.cron.schedule import Schedule
 from fencepost.jobs.handles import AsyncJobHandle, JobHandle
-from fencepost.jobs.task import Task, Timing
+from fencepost.jobs.task import Message, Task, Timing
 
 
 class AsyncTask[**P, R](Task[P, R]):
@@ -164,3 +166,55 @@ class AsyncCronTask[**P, R](_Recurring, AsyncTask[P, R]):
 
 class CronTask[**P, R](_Recurring, SyncTask[P, R]):
     """A scheduled task of a sync client. It can also be sent like any other task."""
+
+
+class AsyncChainTask(BaseChainTask, AsyncTask[..., Any]):
+    """The task ``queue.chain`` of an async client, which runs jobs in stages."""
+
+    async def send(
+        self, *stages: StageMessages, on_failure: Message | None = None
+    ) -> AsyncJobHandle[Any]:
+        """Enqueue a chain, which sends each stage once the one before it has succeeded.
+
+        Args:
+            *stages: Each is one ``task.message()``, or an iterable of them that run in parallel.
+                An argument ``PREVIOUS`` becomes the result of the stage before.
+            on_failure: The message to send if a step is dead, cancelled or lost.
+
+        Returns:
+            The chain's handle, whose result is that of the last stage.
+
+        Raises:
+            Refused: A step has a key or an id, ``PREVIOUS`` is misplaced, or the chain is too large.
+            Unavailable: The chain was not sent.
+            OutcomeUnknown: It may still run. Only ``named(id, remember=...)`` is safe to repeat.
+        """
+        return await super().send(*stages, on_failure=on_failure)
+
+
+class ChainTask(BaseChainTask, SyncTask[..., Any]):
+    """The task ``queue.chain`` of a sync client, which runs jobs in stages."""
+
+    def send(self, *stages: StageMessages, on_failure: Message | None = None) -> JobHandle[Any]:
+        """Enqueue a chain, which sends each stage once the one before it has succeeded.
+
+        Args:
+            *stages: Each is one ``task.message()``, or an iterable of them that run in parallel.
+                An argument ``PREVIOUS`` becomes the result of the stage before.
+            on_failure: The message to send if a step is dead, cancelled or lost.
+
+        Returns:
+            The chain's handle, whose result is that of the last stage.
+
+        Raises:
+            Refused: A step has a key or an id, ``PREVIOUS`` is misplaced, or the chain is too large.
+            Unavailable: The chain was not sent.
+            OutcomeUnknown: It may still run. Only ``named(id, remember=...)`` is safe to repeat.
+
+        Examples:
+            >>> chain = mail.chain.send(welcome.message(7), map(welcome.message, [8, 9]))
+            >>> mail.worker().run(burst=True)
+            >>> chain.result()
+            ['welcomed 8', 'welcomed 9']
+        """
+        return super().send(*stages, on_failure=on_failure)

@@ -1,13 +1,15 @@
 -- cancel: remove a job. A running job is removed only if `running` is 1.
 -- KEYS   JobKeys.all and then result {ns:jobs:queue}:R:id…
--- ARGV   id, running, channel, keep_dead, digest, version
+-- ARGV   id, running, channel, keep_dead, digest, version, is_chain
 -- needs: keys, clock, record, position, history, debounce, result, version
 -- flags: allow-oom
 -- ->     CANCELLED    The job was not running and has been removed.
 -- ->     STOPPED      The job's claim was revoked. Its acknowledgement will be rejected.
 -- ->     RUNNING      The job is running. Nothing changed.
+-- ->     CHAIN        The job is a chain, whose steps the caller must read first, and `is_chain` is 0. Nothing changed.
 -- ->     GONE         The job is not in the queue, is dead while `keep_dead` is 1, or differs from a given `digest` or `version`.
-local id, running, channel, keep_dead, digest, version = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6]
+local id, running, channel, keep_dead = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
+local digest, version, is_chain = ARGV[5], ARGV[6], ARGV[7]
 
 local q, result = all_keys(KEYS), KEYS[#KEYS]
 q.history_size = redis.call('EXISTS', q.history)
@@ -16,6 +18,7 @@ q.channel, q.now_ms = channel, now_ms
 local record = redis.call('HGET', q.bodies, id)
 if not record then return {'GONE'} end
 if keep_dead == '1' and redis.call('ZSCORE', q.dead, id) then return {'GONE'} end
+if is_chain ~= '1' and task_of(record) == 'fencepost.chain' then return {'CHAIN'} end
 local runs = redis.call('HGET', q.claims, id)
 if runs and running ~= '1' then return {'RUNNING'} end
 if digest ~= '' and redis.sha1hex(record) ~= digest then return {'GONE'} end

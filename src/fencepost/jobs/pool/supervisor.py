@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol, Self
 import msgspec
 
 from fencepost._core import platforms
-from fencepost._core.aio import clock
+from fencepost._core.aio import call_function, clock
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost._core.backoff import Backoff
 from fencepost._libraries.asyncio import new_task
@@ -402,6 +402,10 @@ class PoolExecutor:
     async def execute(self, job: Job, task: Task[..., Any], body: Body) -> Outcome:
         """Run one attempt in a child."""
         return await self._pool.execute(self._queue, job, task)
+
+    async def in_thread(self, function: Callable[[], Any]) -> Any:
+        """Call a function in a thread of the supervisor."""
+        return await asyncio.to_thread(call_function, function)
 
     async def close(self) -> None:
         """Stop using the pool."""

@@ -7,7 +7,7 @@ poll. A new kind of work for ``turn.lua`` must therefore be visible to that chec
 
 ``api`` has the public workers, which share ``connections`` and ``slots``, and stop on ``signals``.
 ``sorter`` computes the limits of jobs, and ``maintenance`` enqueues scheduled runs and recovers
-orphans.
+orphans. ``chains`` advances chains, and wakes them.
 
 ``time_limits`` stops a slow handler and reports a blocking one, and ``attempts``
 finds one that kills its worker. ``reporting`` counts and logs activity, and ``tracebacks``

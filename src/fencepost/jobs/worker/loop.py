@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from fencepost._core.aio import clock
 from fencepost._core.background import BackgroundTask, FailureLog
+from fencepost._core.port import Port
 from fencepost._core.script import Call
 from fencepost._libraries.asyncio import new_task
 from fencepost.errors import ClientClosed, FencepostError, Overloaded, Refused
@@ -24,7 +25,9 @@ from fencepost.jobs.logs.log import log
 from fencepost.jobs.logs.log_thread import deferred, log_thread
 from fencepost.jobs.protocol import POLL_INTERVAL, PollOptions, WorkerIdentity
 from fencepost.jobs.scripts import PollResult
+from fencepost.jobs.verdicts import Verdict
 from fencepost.jobs.worker.attempts import Attempts, isolation
+from fencepost.jobs.worker.chains import Chains
 from fencepost.jobs.worker.connections import shared_connections
 from fencepost.jobs.worker.execution import Executor
 from fencepost.jobs.worker.maintenance import LOOKAHEAD, IdleCheck, Maintenance, Scheduler
@@ -78,6 +81,7 @@ class WorkerLoop:
         self._grace = grace
         self.burst = burst
         self.reporter = Reporter(queue.binding)
+        self.chains = Chains(self, queue, executor)
         self.attempts = Attempts(self, queue, executor)
         self.last_reply = -math.inf
         self.stop_requested = False
@@ -158,6 +162,7 @@ class WorkerLoop:
         stack.push_async_callback(self._close_renewer)
         isolation.workers.add(self)
         stack.callback(isolation.workers.discard, self)
+        stack.push_async_callback(self.chains.close)
         stack.push_async_callback(self.attempts.close)
         self._tasks.schedulers.add(self)
         stack.callback(self._tasks.schedulers.discard, self)
@@ -284,6 +289,11 @@ class WorkerLoop:
         with contextlib.suppress(RuntimeError):  # The event loop is closed.
             self._loop.call_soon_threadsafe(self.wake)
 
+    @property
+    def port(self) -> Port:
+        """The I/O interface of the worker's own connection."""
+        return self._port
+
     def server_ms(self) -> float:
         """Estimate the server time in milliseconds."""
         return self._port.server_ms()
@@ -300,6 +310,7 @@ class WorkerLoop:
         while True:
             self._woken.clear()
             self._poll_wanted = False
+            may_miss_a_chain = bool(self.chains.background)  # It can become due after the poll.
             self._stop_if_client_closed()
             if self.burst:
                 await self._run_once(self._release_held_jobs)
@@ -326,7 +337,8 @@ class WorkerLoop:
                     wait = 0
             self._claiming = False
             self._report_abandoned()
-            if not attempts.acks and not self._awaits_jobs():
+            awaits_chains = may_miss_a_chain or self.chains.background
+            if not attempts.acks and not awaits_chains and not self._awaits_jobs():
                 if self.stop_requested:
                     return
                 if self.burst and wait != 0 and (slots or await self._may_end_without_slots()):
@@ -389,7 +401,11 @@ class WorkerLoop:
     async def _poll(self, slots: int) -> PollResult:
         attempts, queue = self.attempts, self._queue.context
         acks = attempts.acks[: protocol.batch_length([len(ack.text) for ack in attempts.acks])]
+        while 0 < len(acks) < len(attempts.acks) and acks[-1].verdict == Verdict.AMENDED:
+            acks.append(attempts.acks[len(acks)])  # A chain's new position needs its outcome.
         held = self._jobs_in_process() + len(attempts.acks) - len(acks)
+        if slots and self.chains.awaited:
+            self.chains.before_poll(acks)
         sent = clock()  # Leases count from before the request, so a slow reply cannot extend them.
         reply = await protocol.turn(
             self._port,
@@ -410,6 +426,8 @@ class WorkerLoop:
         self._failures.succeeded()
         self._reported_alone = held + len(reply.claims) == 1
         self.reporter.polled(acks, reply)
+        if self.chains.awaited:
+            self.chains.after_poll(acks, reply)
         if acks:
             self.maintenance.request()
         due_soon = reply.wait is not None and reply.wait < LOOKAHEAD
