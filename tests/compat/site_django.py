@@ -70,6 +70,15 @@ class Site:
     def enqueue(self, number):
         return self.double.enqueue(number).id
 
+    def enqueue_chain(self, number):
+        from fencepost.integrations.django.tasks import chain, step  # The last release has none.
+        from fencepost.jobs import PREVIOUS
+
+        return chain.enqueue(step(self.double, number), step(self.double, PREVIOUS)).id
+
+    def replay(self, result_id):
+        return self.double.get_backend().queue().dead.replay(result_id)
+
     def use_mail_server(self, port):
         mail.DNS_NAME._fqdn = "site.test"
         settings.EMAIL_BACKEND = "fencepost.integrations.django.mail.QueuedBackend"
@@ -82,7 +91,7 @@ class Site:
         call_command("fencepost_worker", "--burst", verbosity=0)
 
     def result(self, result_id):
-        return self.double.get_result(result_id).return_value
+        return self.double.get_backend().get_result(result_id).return_value
 
 
 if __name__ == "__main__":

@@ -59,6 +59,15 @@ def test_project_shares_its_cache_likes_and_tasks(directions):
         assert first.result(result_id) == 42
 
 
+def test_chain_that_a_burst_worker_of_the_last_release_meets_can_be_replayed(directions):
+    old, new = directions[0]
+    result_id = new.enqueue_chain(3)
+    old.work()
+    assert old.replay(result_id) == 1
+    new.work()
+    assert new.result(result_id) == 12
+
+
 def test_commit_removes_what_the_other_release_has_cached_after_a_miss(directions):
     keys = ["loaded", "filled"]
     for first, second in directions:

@@ -2,7 +2,8 @@
 
 ``framework`` chooses between the two. ``backend`` enqueues a task, and ``runner`` runs an attempt.
 ``records`` holds a task until the commit, and keeps the details of its result. ``options``
-configures one task, and ``schedules`` repeats it.
+configures one task, and ``schedules`` repeats it. ``chains`` enqueues tasks in stages,
+``chain_adapter`` passes their results on, and ``chain_task`` stands for them in a result.
 
 Celery, huey and Dramatiq import the ``tasks`` of every installed app. Without a task framework, this
 package is therefore empty, and only importing one of its names raises ``ImproperlyConfigured``.
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from django.core.exceptions import ImproperlyConfigured
 
-__all__ = ["FencepostBackend", "cron", "every", "task_options"]
+__all__ = ["Chain", "FencepostBackend", "Step", "chain", "cron", "every", "step", "task_options"]
 
 try:
     import_module("fencepost.integrations.django.tasks.framework")
@@ -32,5 +33,6 @@ except ImproperlyConfigured as error:
 
 else:
     from fencepost.integrations.django.tasks.backend import FencepostBackend
+    from fencepost.integrations.django.tasks.chains import Chain, Step, chain, step
     from fencepost.integrations.django.tasks.options import task_options
     from fencepost.integrations.django.tasks.schedules import cron, every

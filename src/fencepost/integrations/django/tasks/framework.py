@@ -29,3 +29,5 @@ signals = import_module(f"{_PACKAGE}.signals")
 _json = import_module("django_tasks.utils" if _BACKPORT else "django.utils.json")
 normalize_json = _json.normalize_json
 BaseTaskBackend: Any = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
+ImmediateBackend: type = import_module(f"{_PACKAGE}.backends.immediate").ImmediateBackend
+DummyBackend: type = import_module(f"{_PACKAGE}.backends.dummy").DummyBackend

@@ -7,7 +7,7 @@ value always come from the queue, which accepts only the current claim's outcome
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.resources import files
@@ -19,15 +19,19 @@ from django.utils.module_loading import import_string
 
 from fencepost._core.commands import parse_map
 from fencepost._libraries.django import undocumented
+from fencepost._serialization.values import parts_of
 from fencepost._transactions import State, Transaction
+from fencepost.errors import Refused
 from fencepost.integrations.django.outages import Guard
-from fencepost.integrations.django.tasks.framework import base
+from fencepost.integrations.django.tasks.framework import base, normalize_json
 from fencepost.jobs.details import details_key
+from fencepost.jobs.encoding.chain import MISPLACED_PREVIOUS, Previous
 from fencepost.port import command, run_sync, script
 
 UNFINISHED_TTL: Final = 30 * 86_400.0
 """Seconds for which the record of a due task is kept. A worker restores it from the job."""
 _RECENT_ATTEMPTS: Final = 3
+CHAIN_PATH: Final = f"{__package__}.chain_task.run_chain"
 
 _RECORD: Final = script((files(__package__) / "lua" / "record.lua").read_text("utf-8"))
 
@@ -64,6 +68,16 @@ class TaskCall(msgspec.Struct, omit_defaults=True):
             run_after=_datetime(self.run_after),
             backend=self.backend,
         )
+
+
+def encode_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the ``arguments`` of a ``TaskCall``, or raise ``TypeError`` if they are not JSON."""
+    try:
+        return json.dumps(normalize_json([args, kwargs]))
+    except TypeError:
+        if Previous in map(type, parts_of([args, kwargs])):
+            raise Refused(MISPLACED_PREVIOUS) from None
+        raise
 
 
 class Attempt(msgspec.Struct):
