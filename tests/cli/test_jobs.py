@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import shlex
 import signal
 import subprocess
 import sys
@@ -792,3 +793,23 @@ def test_job_that_dies_again_is_not_called_another_job(run: Any, mail: Mail, mon
     monkeypatch.setattr(job_commands, "replay_dead", replay_and_work)
     assert run("dead", "ma:il", "--replay").output.endswith("1 replayed\n")
     assert mail.jobs.count().dead == 1
+
+
+def test_show_follows_a_chain_to_its_failed_step(client, run):
+    queue = client.jobs("my import")
+    count = queue.job(name="count", retries=0)(lambda part: 1 // part)
+    parts = [count.message(part) for part in range(150, -1, -1)]
+    chain = queue.chain.send(count.message(1), parts, count.message(1), on_failure=count.message(1))
+    queue.worker().run(burst=True)
+
+    lines = run("show", "my import", chain.id).output.splitlines()
+    assert lines[1:3] == [
+        "  fencepost.chain('stage 2 of 3', '151 x count')",
+        "  stage 2 of 3: 1 dead, 150 done",
+    ]
+    assert "count dead: ZeroDivisionError" in lines[3]
+    assert lines[103:105] == ["    and 51 more steps", "  on_failure:"]
+    step = run("show", *shlex.split(lines[3])[:2]).output
+    assert f"count(0)\n  a step of chain 'my import' {chain.id}\n" in step
+    report = json.loads(run("show", "my import", chain.id, json=True).output)["chain"]
+    assert report["stages"] == ["count", "151 x count", "count"]

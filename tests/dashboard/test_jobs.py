@@ -1,5 +1,6 @@
 """Searching, showing and changing jobs in the dashboard."""
 
+import asyncio
 import html
 import re
 from datetime import UTC, datetime
@@ -10,6 +11,7 @@ from fencepost.dashboard import job_pages, reviewed_jobs
 from fencepost.jobs import protocol
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.jobs.search import Search
+from fencepost.testing import DueJobs
 from support.worlds.jobs import QueueDriver, ack_with, make_job
 
 
@@ -323,3 +325,35 @@ async def test_run_now_starts_a_delayed_job_that_has_a_limit(http, client, queue
     client.jobs("x").task("mail", concurrency=1, priority=3).named("a").after(hours=1).send()
     assert "is now due" in await press(http, await get(http, path + "&name=x"), "run")
     assert len(queue.take(queue.worker)) == 1
+
+
+async def test_page_of_a_chain_links_to_its_steps_and_one_replay_resumes_it(http, client):
+    queue, broken = client.jobs("x"), ["<b>"]
+
+    @queue.job(retries=0)
+    def count(part):
+        if part in broken:
+            raise ValueError(f"no part {part}")
+
+    async def work():
+        await asyncio.to_thread(DueJobs(queue).run_due)
+
+    parts = [count.message("a"), count.message("<b>")]
+    chain = queue.chain.send(count.message("first"), parts, count.after(60).message("last"))
+    await work()
+    listing = html.unescape(await get(http, "/queue?name=x"))
+    assert "fencepost.chain('stage 2 of 3', '2 x count')" in listing
+    page = await get(http, f"/job?name=x&id={chain.id}")
+    assert "stage 2 of 3: 1 dead, 1 done" in page
+    assert "no part &lt;b&gt;" in page
+    step = await get(http, link(page, "count"))
+    assert "no part &lt;b&gt;" in step
+    assert f'id={chain.id}"><code>' in step
+
+    broken.clear()
+    await press(http, page, "retry")
+    page = await get(http, f"/job?name=x&id={chain.id}")
+    await work()
+    assert "stage 3 of 3: 1 due" in await get(http, f"/job?name=x&id={chain.id}")
+    assert "The job was cancelled" in await press(http, page, "cancel")  # Its stage has changed.
+    assert queue.count().due == 0

@@ -8,6 +8,7 @@ from fencepost.jobs.cron import registry
 from fencepost.jobs.encoding.record import Body
 from fencepost.jobs.inspect import FoundJob, HistoryEntry, JobSummary
 from fencepost.jobs.selection import TERMINAL_WIDTH, Selection, format_call
+from fencepost.operations.chains import ChainReport, StepReport
 from fencepost.operations.queues import QueueReport
 from fencepost.operations.text import skipped_runs, utc
 
@@ -72,6 +73,21 @@ def details_text(job: JobSummary | JobStatus) -> str:
     if job.counts.crashes:
         text += f", {job.counts.crashes} crashed"
     return f"{text}: {job.counts.reason}" if job.counts.reason else text
+
+
+def chain_lines(chain: ChainReport) -> list[str]:
+    """Each step starts with its queue and its id, which are the arguments of ``show``."""
+    lines = [f"  {chain.summary}", *(f"    {_step_text(step)}" for step in chain.steps)]
+    if others := sum(chain.counts.values()) - len(chain.steps):
+        lines.append(f"    and {others} more steps")
+    if chain.on_failure:
+        lines += ["  on_failure:", f"    {_step_text(chain.on_failure)}"]
+    return lines
+
+
+def _step_text(step: StepReport) -> str:
+    text = f"{quote(step.queue)} {step.id} {step.task} {step.state}"
+    return f"{text}: {step.reason}" if step.reason else text
 
 
 def event_text(entry: HistoryEntry) -> str:

@@ -2,7 +2,7 @@
 
 import math
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from fencepost._context import ClientContext
@@ -11,18 +11,31 @@ from fencepost._core.iterables import grouped
 from fencepost._core.keys import unescape
 from fencepost._core.port import Port
 from fencepost.jobs import JobStatus, history, protocol
+from fencepost.jobs.encoding.chain import Link, Progress
 from fencepost.jobs.encoding.record import Body, Metadata, record_digest, unpack_for_display
 from fencepost.jobs.inspect import Failure, job_version, last_error
 from fencepost.jobs.protocol import QueueContext, server_time_ms
 from fencepost.jobs.scripts import SNOOZED, Counts, parse_counts
 from fencepost.jobs.selection import own_call
 from fencepost.jobs.task import stored_id
+from fencepost.operations.chains import ChainReport, read_chain
 from fencepost.operations.queues import QueueReport, queue_context
 
 
 @dataclass(frozen=True, slots=True)
+class ChainId:
+    """The queue and the id of a chain."""
+
+    queue: str
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
 class JobReport:
-    """All that a queue stores about a job. ``call`` is None once the job has finished."""
+    """All that a queue stores about a job. ``call`` is None once the job has finished.
+
+    A chain also has ``chain``, and a step of one has ``step_of``.
+    """
 
     id: str
     status: JobStatus
@@ -30,6 +43,8 @@ class JobReport:
     events: history.Events
     digest: str = ""
     similar_failure: Failure | None = None
+    chain: ChainReport | None = None
+    step_of: ChainId | None = None
 
     @property
     def traceback(self) -> str:
@@ -87,7 +102,13 @@ async def read_job(
     similar = None
     if _lacks_traceback(status):
         similar = await _similar_failure(io, queue, body.task, status.counts.reason)
-    return JobReport(id, status, own_call(body), events, record_digest(record), similar)
+    report = JobReport(id, status, own_call(body), events, record_digest(record), similar)
+    match body.metadata and body.metadata.chain:
+        case Progress() as progress:
+            return replace(report, chain=await read_chain(io, queue, progress))
+        case Link() as link:
+            return replace(report, step_of=ChainId(link.queue, unescape(link.id)))
+    return report
 
 
 async def _similar_failure(io: Port, queue: QueueContext, task: str, reason: str) -> Failure | None:
