@@ -16,6 +16,7 @@ import psutil
 from benches import (
     cache,
     campus,
+    chains,
     django_cache,
     environment,
     eviction,
@@ -58,6 +59,7 @@ SECTIONS = {  # The function that measures each section, and the software that i
     "sync_jobs": (sync_jobs.throughput, [*sync_jobs.PEERS, "Django", "django-tasks"]),
     "sync_jobs_sql": (sync_jobs.queries, ["Celery", "Django", "PostgreSQL", "psycopg"]),
     "sync_memory": (sync_jobs.memory, sync_jobs.PEERS),
+    "chains": (chains.run, chains.PEERS),
     "like_workers": (
         like_workers.run,
         ["PostgreSQL", "asyncpg", "psycopg", "SQLAlchemy", "Django"],

@@ -8,7 +8,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -95,6 +95,19 @@ class Worker:
                 return sent
 
             self._wait_for(send(0.02).calls)
+            yield run
+
+    @contextmanager
+    def round_trips(self, kind: str) -> Iterator[Contestant]:
+        """Yield a contestant whose sender waits for each result. Its CPU includes the worker's."""
+
+        def run(seconds: float) -> Round:
+            cpu = self._cpu()
+            while not (result := sender(seconds)).calls:  # A busy machine can miss a short turn.
+                pass
+            return replace(result, client_cpu=result.client_cpu + self._cpu() - cpu, p99=None)
+
+        with self.setup.sender(self.url, kind) as sender:
             yield run
 
     def _wait_for(self, count: int) -> float:

@@ -15,6 +15,10 @@ DELAY = 3000
 """The seconds for which ``send_later`` delays a job. They are below Celery's visibility timeout."""
 RECORD = struct.Struct("qd")
 """The id of a job, and the time at which it ended."""
+PARTS = 1000
+STEPS = 20
+"""The size of a chain of the kind ``parts``, and of one of the kind ``series``."""
+TIMEOUT = 60
 
 
 def url() -> str:
@@ -38,3 +42,17 @@ def work(kind: str, id: int) -> None:
 
         Customer.objects.get(pk=1 + id % CUSTOMERS)
     os.write(_log(), RECORD.pack(id, time.time()))
+
+
+def increment(number: int) -> int:
+    return number + 1
+
+
+def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+def check_chain(kind: str, result: int) -> None:
+    expected = PARTS * (PARTS + 1) // 2 if kind == "parts" else STEPS
+    if result != expected:
+        raise RuntimeError(f"a chain of the kind {kind} returned {result}, and not {expected}")
