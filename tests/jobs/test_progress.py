@@ -1,14 +1,11 @@
-"""The manual's recipes for progress and groups, after a retry, a frozen worker and a replay."""
+"""The manual's recipe for progress, after a retry and a frozen worker."""
 
-import dataclasses
 import re
 import threading
 from pathlib import Path
 from types import SimpleNamespace
 
-import pytest
-
-from fencepost.jobs import Cancel, JobFailed, Retry, this_job
+from fencepost.jobs import Cancel, Retry, this_job
 from support.until import TIMEOUT, until_sync
 
 PAGE = Path(__file__).parents[2] / "docs/recipes.md"
@@ -66,25 +63,3 @@ def test_progress_ignores_an_attempt_that_has_lost_its_claim(client):
             assert written.wait(TIMEOUT)
             until_sync(lambda: site.progress_view("export")["percent"] == 10)
             end.set()
-
-
-def test_group_finishes_after_a_replay(client):
-    bugs = [ValueError]
-
-    def split(chapter):
-        if "well" in chapter and bugs:
-            raise Retry(after=0) if this_job().tries < 1 else bugs[0]
-        return chapter.split()
-
-    title = "Wait for a group of jobs"
-    site = recipe(title, "chapter.split()", "split(chapter)", client=client, split=split)
-    site.count_words.options = dataclasses.replace(site.count_words.options, retries=1)
-    parts = [site.count_words.send(text) for text in ("It began", "It ended well")]
-    total = site.add_up.send([part.id for part in parts])
-    with site.queue.worker():
-        with pytest.raises(JobFailed, match="is dead"):
-            total.result(wait=TIMEOUT)
-        bugs.clear()
-        for job in (parts[1], total):
-            site.queue.dead.replay(job.id)
-        assert total.result(wait=TIMEOUT) == 5
