@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from sqlalchemy import Engine, create_engine, event, insert, select, text
 from fencepost import Client
 from fencepost.errors import Refused
 from fencepost.likes import LikeOptions, Likes, Page, SqlLikes
+from fencepost.likes.sql.reading import reads
 from support.worlds.likes import NEVER, TABLES, activities, likes_table, open_database
 
 pytestmark = pytest.mark.usefixtures("no_background_loads")
@@ -314,3 +316,43 @@ def test_later_page_sees_an_unlike_among_more_items_than_it_lists(likes, monkeyp
     for item in ITEMS:
         likes.like(item, "bob")
     assert likes.liked_by("ann", 2, after).items == [3]
+
+
+def test_lists_need_a_transaction_only_for_pending_likes(likes, engine):
+    likes.like(1, "ann", durability="committed")
+    likes.like(1, "bob", durability="committed")
+    likes.likers_many([1, 2])
+    statements = []
+    event.listen(engine, "after_cursor_execute", lambda *seen: statements.append(seen[2]))
+    assert likes.likers_many([1, 2]) == {1: ["bob", "ann"], 2: []}
+    likes.unlike(1, "bob")
+    del statements[1:]
+    assert likes.likers_many([1, 2]) == {1: ["ann"], 2: []}
+    assert likes.count_liked_by("ann") == 1
+    assert len(statements) == 3
+
+
+@pytest.mark.parametrize("engine", ["postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("protected", [True, False])
+def test_preview_keeps_a_like_that_is_flushed_after_its_rows_were_read(
+    likes, monkeypatch, protected
+):
+    first_likers = reads.first_likers
+
+    def read_and_flush(*args, **kwargs):
+        pages = first_likers(*args, **kwargs)
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(likes.drain).result()
+        return pages
+
+    async def without_snapshot(store, work, *args):
+        with store.engine.connect() as connection:
+            return work(connection.execution_options(isolation_level="AUTOCOMMIT"), *args)
+
+    likes.like(1, "ann")
+    likes.likers_many([1])
+    with monkeypatch.context() as patch:
+        patch.setattr(reads, "first_likers", read_and_flush)
+        if not protected:
+            patch.setattr(SqlLikes, "_reading", without_snapshot)
+        assert likes.likers_many([1]) == {1: ["ann"] * protected}

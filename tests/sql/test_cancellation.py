@@ -50,8 +50,8 @@ async def test_cancelled_write_releases_the_lock(tmp_path, other, monkeypatch):
     hasattr(aiosqlite, "_close_interrupted_cursor"), reason="needs SQLAlchemy before 2.1.10"
 )
 async def test_control_interrupting_the_statement_keeps_the_lock(tmp_path, other, monkeypatch):
-    def interruptible(connection, work, write):
-        return connection.run_sync(transactions._run_transaction, work, write)
+    def interruptible(connection, run, work):
+        return connection.run_sync(run, work)
 
     monkeypatch.setattr(transactions, "_run_on_sqlite", interruptible)
     _error = await cancel_during_a_query(tmp_path / "db")

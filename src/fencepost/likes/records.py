@@ -5,9 +5,9 @@ and the record is a subclass that holds the kinds. Code that serves both reads a
 or ``change_in``. A like cache creates only the public classes.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from fencepost.likes.pending import State, StateChange, adds
 from fencepost.likes.store import Change, DeadLetter, Id, Snapshot
@@ -95,3 +95,14 @@ def new_dead_letter(
     if isinstance(rejected := change_in(change), str):
         return KindDeadLetter(*fields, change=rejected)
     return DeadLetter(*fields)
+
+
+class CountedRequests(list[Any]):
+    """The requests of ``likers_many``, whose items probably have ``rows`` rows in total.
+
+    A store may use that to choose its query. Its answer must not depend on it.
+    """
+
+    def __init__(self, requests: Iterable[Any], rows: int) -> None:
+        super().__init__(requests)
+        self.rows = rows

@@ -23,6 +23,7 @@ LOCK_WAIT = "5s"
 MYSQL_LOCK_WAIT_SECONDS = 5
 _MYSQL_DEFAULT_LOCK_WAIT: Final = 50
 _MYSQL_TABLE_WAIT: Final = "@@session.lock_wait_timeout"
+_SESSION_LEVEL: Final = "fencepost_isolation_level"
 _brief_wait: Final = ContextVar("fencepost_brief_lock_wait", default="")
 
 
@@ -131,6 +132,23 @@ def read_latest(connection: sa.Connection, query: Any) -> Any:
     if is_mysql(connection.dialect):
         query = query.with_for_update(read=True)
     return connection.execute(query)
+
+
+def has_plain_reads(connection: sa.Connection) -> bool:
+    """Return whether a SELECT at the connection's own isolation level reads committed rows without locks.
+
+    Each of MySQL's connections is asked once, because a listener of the pool may have set its level.
+    """
+    if not is_mysql(connection.dialect):
+        return True
+    level = connection.get_execution_options().get("isolation_level", "AUTOCOMMIT")
+    if level == "AUTOCOMMIT":  # That option leaves the session's level as it is.
+        if _SESSION_LEVEL not in connection.info:
+            is_mariadb = getattr(connection.dialect, "is_mariadb", False)
+            query = "SELECT @@tx_isolation" if is_mariadb else "SELECT @@transaction_isolation"
+            connection.info[_SESSION_LEVEL] = connection.exec_driver_sql(query).scalar_one()
+        level = connection.info[_SESSION_LEVEL]
+    return level in ("READ COMMITTED", "READ-COMMITTED", "REPEATABLE READ", "REPEATABLE-READ")
 
 
 class Transaction(NamedTuple):

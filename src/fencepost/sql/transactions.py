@@ -9,6 +9,7 @@ import contextlib
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
@@ -25,6 +26,7 @@ from fencepost.sql import dialects, failures
 from fencepost.sql.connections import engines
 
 type Work[T] = Callable[[Connection], T]
+type _Run[T] = Callable[[Connection, Work[T]], T]
 type _AsyncWork[T] = Callable[[AsyncConnection], Awaitable[T]]
 _TRIES: Final = 4
 _CANCEL_GRACE: Final = 1.0  # Seconds in which a cancelled SQLite transaction may end by itself.
@@ -52,9 +54,21 @@ def transact[T](engine: Engine, work: Work[T], *, write: bool) -> T:
 
 async def transact_async[T](engine: AsyncEngine, work: Work[T], *, write: bool) -> T:
     """Run ``work`` in one transaction on an async engine, with the errors of ``transact``."""
-    if engine.dialect.name == "sqlite":
-        return await _repeat_async(engine, lambda db: _run_on_sqlite(db, work, write))
-    return await _repeat_async(engine, lambda db: db.run_sync(_run_transaction, work, write))
+    return await _run_async(engine, partial(_run_transaction, write=write), work)
+
+
+def read_committed[T](engine: Engine, work: Work[T]) -> T:
+    """Run ``work``, whose queries need no common snapshot, with the errors of a ``transact`` that reads.
+
+    This saves the statements that begin, limit and end a transaction. On MySQL, the driver's implicit
+    transaction lasts until the pool takes the connection back, as for a query of the application.
+    """
+    return _repeat(engine, lambda db: _run_queries(db, work))
+
+
+async def read_committed_async[T](engine: AsyncEngine, work: Work[T]) -> T:
+    """Do what ``read_committed`` does on an async engine."""
+    return await _run_async(engine, _run_queries, work)
 
 
 @contextlib.contextmanager
@@ -96,7 +110,13 @@ async def _repeat_async[T](
             await asyncio.sleep(tries.retry_delay(error))
 
 
-async def _run_on_sqlite[T](connection: AsyncConnection, work: Work[T], write: bool) -> T:
+async def _run_async[T](engine: AsyncEngine, run: _Run[T], work: Work[T]) -> T:
+    if engine.dialect.name == "sqlite":
+        return await _repeat_async(engine, lambda db: _run_on_sqlite(db, run, work))
+    return await _repeat_async(engine, lambda db: db.run_sync(run, work))
+
+
+async def _run_on_sqlite[T](connection: AsyncConnection, run: _Run[T], work: Work[T]) -> T:
     """Run a transaction that a cancellation rolls back after its statements, not during one.
 
     SQLAlchemy closes the connection of an interrupted statement. Before version 2.1.10, it leaves the
@@ -111,7 +131,7 @@ async def _run_on_sqlite[T](connection: AsyncConnection, work: Work[T], write: b
             raise asyncio.CancelledError
         return result
 
-    task = asyncio.create_task(connection.run_sync(_run_transaction, unless_cancelled, write))
+    task = asyncio.create_task(connection.run_sync(run, unless_cancelled))
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
@@ -180,6 +200,14 @@ def discarding_if_read_only(connection: Connection) -> Iterator[None]:
         if failures.is_read_only(error) and not connection.invalidated:
             undocumented.invalidate_pool(connection, error)  # Those in use finish their work.
         raise
+
+
+def _run_queries[T](connection: Connection, work: Work[T]) -> T:
+    if connection.dialect.name == "postgresql":
+        return _run_autocommit(connection, work)
+    if dialects.has_plain_reads(connection):
+        return work(connection)
+    return _run_transaction(connection, work, write=False)
 
 
 def _run_autocommit[T](connection: Connection, work: Work[T]) -> T:

@@ -1,6 +1,7 @@
 """The lists of reactions on unusual tables, and their cost. The contract covers their results."""
 
 import contextlib
+import itertools
 import re
 from datetime import datetime
 
@@ -49,7 +50,57 @@ def test_previews_share_a_statement_and_give_each_kind_its_limit(make_site, data
     assert previews[1] == {"z": [2, 1], "y": [9, 2], "a": [1], "b": [2, 1]}
 
 
-def test_pages_with_similar_numbers_of_lists_reuse_a_statement(make_site):
+@pytest.mark.parametrize("users", [2, 20])
+@pytest.mark.parametrize("is_cached", [True, False], ids=["counted", "more rows than counted"])
+def test_previews_are_the_first_pages_for_any_number_of_rows(
+    make_site, database_url, users, is_cached
+):
+    site = make_site(database_url, **EMOJI, extra=[sa.Column("at", sa.DateTime)], liked_at="at")
+    site.insert(*[(item, 99, kind) for item in (1, 2) for kind in "aA"])
+    cache = site.open()
+    cache.preload()
+    times = [None, datetime(2026, 1, 2), datetime(2026, 1, 1)]
+    rows = [
+        {"item": item, "who": who, "kind": kind, "at": times[(who + item) % 3]}
+        for item, who, kind in itertools.product((1, 2), range(users), "aA")
+    ]
+    site.sql(site.table.insert(), rows)
+    if is_cached:
+        cache.invalidate_all()
+        cache.preload()
+    with statements(site.engine) as sent:
+        previews = cache.reactors_many([1, 2], limit=9)
+    assert previews == {
+        item: {kind: cache.reactors(item, kind, limit=9).items for kind in "aA"} for item in (1, 2)
+    }
+    if site.engine.name != "postgresql":
+        expected = [False] if users == 2 else [True] if is_cached else [False, True]
+        assert ["UNION" in statement for statement, _ in sent] == expected
+
+
+def test_page_with_names_sends_two_statements_to_mariadb(make_site, mariadb_url):
+    site = make_site(mariadb_url, **EMOJI)
+    site.insert(*[(item, who, "a") for item in (1, 2, 3) for who in (1, 2, 3)])
+    engine = sa.create_engine(mariadb_url, pool_size=1, max_overflow=0)
+    cache = site.open(site.store(engine))
+    site.callback(engine.dispose)
+    cache.preload()
+
+    def questions():
+        with engine.connect() as connection:
+            return int(connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Questions'").one()[1])
+
+    def cost_of_page():
+        before = questions()
+        cache.status_many([1, 2, 3], 1)
+        assert cache.reactors_many([1, 2, 3])[1] == {"a": [3, 2, 1]}
+        return questions() - before - 2  # One count, and its rollback.
+
+    assert min(cost_of_page() for _ in range(3)) == 2  # The query, and the pool's rollback.
+
+
+def test_pages_with_similar_numbers_of_lists_reuse_a_statement(make_site, monkeypatch):
+    monkeypatch.setattr(lists, "_ROWS_PER_SUBQUERY", 0)
     site = make_site(**EMOJI)
     site.insert(*[(item, 1, f"k{n}") for item in (1, 2, 3) for n in range(110 + item)])
     cache = site.open()

@@ -179,7 +179,8 @@ class Reactions(SyncLikesBase):
         """Return each item's newest users of each kind that has any, including pending changes.
 
         The kinds come from the items' statuses, and have their order. Up to 100 lists share one SQL
-        statement, and pending reactions need one more. An item that does not exist gets an empty dict.
+        statement. Pending reactions need one more, and a transaction around both. An item that does not
+        exist gets an empty dict.
 
         Args:
             items: The item ids.
@@ -382,7 +383,8 @@ class AsyncReactions(AsyncLikesBase):
         """Return each item's newest users of each kind that has any, including pending changes.
 
         The kinds come from the items' statuses, and have their order. Up to 100 lists share one SQL
-        statement, and pending reactions need one more. An item that does not exist gets an empty dict.
+        statement. Pending reactions need one more, and a transaction around both. An item that does not
+        exist gets an empty dict.
 
         Args:
             items: The item ids.

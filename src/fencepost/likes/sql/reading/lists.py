@@ -1,13 +1,14 @@
 """Keyset pagination of likes, or of the reactions of one kind, newest first."""
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import Any, Final, TypeAlias, cast
 
 import sqlalchemy as sa
 from sqlalchemy.exc import DataError
 
-from fencepost._core.iterables import batches
+from fencepost._core.iterables import batches, grouped
 from fencepost.likes.sql.batches.postgres import array_literal, unnested
 from fencepost.likes.sql.mapping import clock
 from fencepost.likes.sql.mapping.ids import array_element_type, equals_parameter
@@ -17,7 +18,11 @@ from fencepost.sql import failures
 
 _LISTS_PER_QUERY: Final = 100  # A list can take two parts of a UNION, and SQLite allows 500.
 _PADDING: Final = 10
+_ROWS_PER_SUBQUERY: Final = 5  # On MariaDB, reading this many rows costs less than one subquery.
 _FirstPage: TypeAlias = tuple[Id, int, str | None]
+_Statement: TypeAlias = tuple[Any, dict[str, Any], int]
+"""A query for the number of a list, a user and any time, its parameters, and the list numbered 0."""
+_time_of: Final = attrgetter("at_us")
 
 
 def page(
@@ -80,38 +85,75 @@ def first_likers(
     """Return the first ``page`` of each (item, limit, kind), with one statement per 100 lists.
 
     Each list has a subquery with its own LIMIT. A window function would read all likes of an item.
-    With PostgreSQL's arrays, one short statement serves all lists of unique likes.
+    With PostgreSQL's arrays, one subquery serves all lists of a kind, if their rows are unique.
     """
     unique = tables.keys.read(connection).unique
-    pages: list[list[Like]] = []
-    if has_arrays and unique and tables.kinds is None:
-        longest = max((limit for _, limit, _ in lists), default=0)
-        items = array_literal([item for item, _, _ in lists])
-        parameters = {"given_id": items, "fencepost_limit": longest}
-        pages += _pages(connection, tables, _lateral_query(tables), parameters, len(lists))
-    else:
-        for batch in batches(lists, _LISTS_PER_QUERY):
-            padded = _padded(batch)
-            query = _first_likers_query(tables, len(padded), unique=unique)
-            pages += _pages(connection, tables, query, _parameters(tables, padded), len(batch))
-    return [likes[:limit] for likes, (_, limit, _) in zip(pages, lists, strict=True)]
+    statements = (
+        _with_arrays if has_arrays and unique else functools.partial(_with_unions, unique=unique)
+    )
+    pages: list[list[Like]] = [[] for _ in lists]
+    for query, parameters, first in statements(tables, lists):
+        for row in _fetch(connection, tables, query, parameters):
+            pages[first + row[0]].append(_like(tables, *row[1:]))
+    return [_newest(likes, limit) for likes, (_, limit, _) in zip(pages, lists, strict=True)]
 
 
-def _pages(
-    connection: sa.Connection,
-    tables: LikeTables,
-    query: Any,
-    parameters: dict[str, Any],
-    lists: int,
-) -> list[list[Like]]:
-    """Run a query for the number of a list, a user and any time. Return each list's likes."""
-    found: list[list[Like]] = [[] for _ in range(lists)]
-    column, unit = tables.liked_at, tables.liked_at_unit
-    for row in _fetch(connection, tables, query, parameters):
-        time = None if column is None else row[2]
-        at_us = NO_TIME if time is None else clock.microseconds(time, column, unit)
-        found[row[0]].append(Like(row[1], at_us))
-    return found
+def from_all_rows(
+    connection: sa.Connection, tables: LikeTables, lists: Sequence[_FirstPage], expected: int
+) -> list[list[Like]] | None:
+    """Do what ``first_likers`` does for reactions by reading all rows of the items, if that is cheaper.
+
+    Return None if it is not, or if there are far more rows than ``expected``.
+    """
+    items = [*dict.fromkeys(item for item, _, _ in lists)]
+    is_cheaper = expected <= _ROWS_PER_SUBQUERY * len(lists) and len(items) <= _LISTS_PER_QUERY
+    # A LIMIT without an order would tempt PostgreSQL to scan the table.
+    if not is_cheaper or tables.kinds is None or tables.dialect.name == "postgresql":
+        return None
+    if not tables.keys.read(connection).unique:
+        return None
+    most = 2 * _ROWS_PER_SUBQUERY * len(lists)
+    parameters = {"fencepost_items": items, "fencepost_limit": most + 1}
+    rows = _fetch(connection, tables, _all_rows_query(tables), parameters)
+    if len(rows) > most:
+        return None
+    # The foreign key column may return another Python type than the id column.
+    found = grouped(
+        ((str(item), tables.kinds.key(kind)), _like(tables, *rest)) for item, kind, *rest in rows
+    )
+    return [_newest(found.get((str(item), str(kind)), []), limit) for item, limit, kind in lists]
+
+
+def _like(tables: LikeTables, user: Id, time: Any = None) -> Like:
+    if time is None:
+        return Like(user, NO_TIME)
+    return Like(user, clock.microseconds(time, tables.liked_at, tables.liked_at_unit))
+
+
+def _newest(likes: list[Like], limit: int) -> list[Like]:
+    """Sort by time, for which MySQL would need a temporary table. Ties keep their order by id."""
+    return sorted(likes, key=_time_of, reverse=True)[:limit]
+
+
+def _with_unions(
+    tables: LikeTables, lists: Sequence[_FirstPage], *, unique: bool
+) -> Iterator[_Statement]:
+    for first in range(0, len(lists), _LISTS_PER_QUERY):
+        padded = _padded(lists[first : first + _LISTS_PER_QUERY])
+        query = _first_likers_query(tables, len(padded), unique=unique)
+        yield query, _parameters(tables, padded), first
+
+
+def _with_arrays(tables: LikeTables, lists: Sequence[_FirstPage]) -> Iterator[_Statement]:
+    by_kind = grouped((kind, number) for number, (_, _, kind) in enumerate(lists))
+    for kinds in batches(by_kind, _LISTS_PER_QUERY):
+        parameters: dict[str, Any] = {"fencepost_limit": max(limit for _, limit, _ in lists)}
+        for index, kind in enumerate(kinds):
+            parameters[f"given{index}_id"] = array_literal([lists[n][0] for n in by_kind[kind]])
+            parameters[f"given{index}_list"] = array_literal(by_kind[kind])
+            if kind is not None and tables.kinds is not None:
+                parameters[f"fencepost_kind_{index}"] = tables.kinds.value(kind)
+        yield _lateral_query(tables, len(kinds)), parameters, 0
 
 
 def _fetch(
@@ -124,7 +166,7 @@ def _fetch(
         if tables.liked_at is None or (isinstance(error, DataError) and failures.sqlstate(error)):
             raise
         # If the time is not the cause, this raises the same error.
-        connection.execute(query.with_only_columns(*query.selected_columns[:-1]), parameters).all()
+        connection.execute(sa.select(*[*query.subquery().c][:-1]), parameters).all()
         raise clock.unreadable(tables.liked_at, getattr(error, "orig", error)) from error
 
 
@@ -152,28 +194,39 @@ def _first_likers_query(tables: LikeTables, lists: int, *, unique: bool) -> Any:
     parts = []
     for number in range(lists):
         limit = sa.bindparam(f"fencepost_limit_{number}", type_=sa.Integer())
+        label: Any = sa.literal_column(str(number)).label("fencepost_page")
         for query in _likers_queries(tables, _of_list(tables, number), unique=unique):
-            first = query.limit(limit).subquery()
-            parts.append(sa.select(sa.literal_column(str(number)).label("fencepost_page"), first))
-    return _newest_first(sa.union_all(*parts).subquery())
+            first = query.limit(limit)
+            if tables.dialect.name == "sqlite":  # It allows no LIMIT in a part of a union.
+                parts.append(sa.select(label, first.subquery()))
+            else:
+                parts.append(first.with_only_columns(label, *first.selected_columns))
+    return sa.union_all(*parts)
 
 
 @functools.lru_cache(maxsize=64)
-def _lateral_query(tables: LikeTables) -> Any:
+def _lateral_query(tables: LikeTables, kinds: int) -> Any:
     limit = sa.bindparam("fencepost_limit", type_=sa.Integer())
+    types = {"id": array_element_type(tables.item), "list": sa.Integer()}
     parts = []
-    given = unnested("given", {"id": array_element_type(tables.item)}, numbered=True)
-    for query in _likers_queries(tables, tables.like_item == given.c.id, unique=True):
-        first = query.limit(limit).correlate(given).lateral()
-        number = (given.c.n - 1).label("fencepost_page")
-        parts.append(sa.select(number, first).select_from(given.join(first, sa.true())))
-    return _newest_first(sa.union_all(*parts).subquery())
+    for number in range(kinds):
+        given = unnested(f"given{number}", types)
+        where = sa.and_(tables.like_item == given.c.id, *_of_kind(tables, number))
+        for query in _likers_queries(tables, where, unique=True):
+            first = query.limit(limit).correlate(given).lateral()
+            label = given.c.list.label("fencepost_page")
+            parts.append(sa.select(label, first).select_from(given.join(first, sa.true())))
+    return sa.union_all(*parts)
 
 
-def _newest_first(rows: Any) -> Any:
-    _, user, *times = rows.c
-    order = [key for at in times for key in (at.is_(None), at.desc())]
-    return sa.select(rows).order_by(*order, user.desc())
+@functools.lru_cache(maxsize=64)
+def _all_rows_query(tables: LikeTables) -> Any:
+    item, user, kind = tables.identity
+    times = [] if tables.liked_at is None else [tables.liked_at]
+    of_items = item.in_(sa.bindparam("fencepost_items", expanding=True))
+    query = sa.select(item, kind, user, *times).where(of_items, tables.is_like, user.is_not(None))
+    rows = query.limit(sa.bindparam("fencepost_limit", type_=sa.Integer())).subquery()
+    return sa.select(rows).order_by(rows.c[2].desc())
 
 
 def _of_list(
@@ -182,9 +235,13 @@ def _of_list(
     column = tables.like_user if of_user else tables.like_item
     ids = tables.user_ids if of_user else tables.item_ids
     where = equals_parameter(tables.dialect, column, f"fencepost_owner_{number}", ids.kind)
-    if has_kind and (kinds := tables.kinds) is not None:
-        where &= kinds.listing(sa.bindparam(f"fencepost_kind_{number}", type_=kinds.column.type))
-    return where
+    return sa.and_(where, *_of_kind(tables, number)) if has_kind else where
+
+
+def _of_kind(tables: LikeTables, number: int) -> list[sa.ColumnElement[bool]]:
+    if (kinds := tables.kinds) is None:
+        return []
+    return [kinds.listing(sa.bindparam(f"fencepost_kind_{number}", type_=kinds.column.type))]
 
 
 def _likers_queries(

@@ -12,11 +12,12 @@ from fencepost._core.iterables import grouped
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import store
 from fencepost.likes.pending import State, has, states_of
+from fencepost.likes.records import CountedRequests
 from fencepost.likes.sql.batches import postgres
 from fencepost.likes.sql.batches.sqlite import NotEncodable, SqliteBatches, is_supported
 from fencepost.likes.sql.mapping.ids import array_element_type, equals, fits_array, ids_in, rows_in
 from fencepost.likes.sql.mapping.tables import LikeTables
-from fencepost.likes.sql.reading.lists import first_likers, page
+from fencepost.likes.sql.reading.lists import first_likers, from_all_rows, page
 from fencepost.likes.sql.schema import versions
 from fencepost.likes.sql.schema.epochs import scope_of
 from fencepost.likes.store import Id
@@ -243,9 +244,13 @@ class Reads:
         requests: Sequence[store.LikersRequest | store.ReactorsRequest],
     ) -> list[store.Listed]:
         lists = [(request[0], request[1], store.kind_in(request)) for request in requests]
-        pages = first_likers(connection, self._tables, lists, has_arrays=self.postgres is not None)
+        tables, pages = self._tables, None
+        if isinstance(requests, CountedRequests):
+            pages = from_all_rows(connection, tables, lists, requests.rows)
+        if pages is None:
+            pages = first_likers(connection, tables, lists, has_arrays=self.postgres is not None)
         pairs = dict.fromkeys((request[0], user) for request in requests for user in request[2])
-        states = self.states(connection, [*pairs])
+        states = self.states(connection, [*pairs]) if pairs else {}
         return [
             store.Listed(rows, [user for user in request[2] if has(states.get((item, user)), kind)])
             for rows, request, (item, _, kind) in zip(pages, requests, lists, strict=True)
