@@ -153,8 +153,8 @@ async def test_owed_invalidations_are_repeated_together(open_likes, own_server, 
     dropped = []
     drop = layout.drop
 
-    async def drop_and_count(io, items):
-        await drop(io, items)
+    async def drop_and_count(io, items, *rest):
+        await drop(io, items, *rest)
         dropped.append(len(items))
 
     monkeypatch.setattr(layout, "drop", drop_and_count)

@@ -1,7 +1,10 @@
 """An item with few likers takes one key."""
 
+import threading
+
 import pytest
 
+from fencepost._core.sync import SyncPort
 from fencepost.likes import LikeStatus, SqlLikes
 from support.worlds.likes import TABLES, add_item
 
@@ -53,3 +56,39 @@ async def test_audit_compares_the_ids_in_a_head(open_likes, engine, client, name
     client.command("SET", key, client.command("GET", key).replace(b",ann,", b","), "KEEPTTL")
     assert (await likes.repair()).differences
     assert await likes.status(2, "ann") == LikeStatus(True, 2)
+
+
+@pytest.mark.parametrize(("likers", "trips"), [(2, 1), (300, 2)])
+def test_invalidation_frees_everything_and_needs_a_second_trip_only_for_buckets(
+    client, engine, namespace, monkeypatch, likers, trips
+):
+    add_item(engine, 2, *map(str, range(likers)))
+    store = SqlLikes(engine, **TABLES)
+    likes = client.likes("posts", store=store, keep_warm=True, auto_flush=False)
+    likes.preload([2])
+    assert likes.usage().memory
+    sent = []
+
+    def counting(send):
+        def count(port, calls, *args, **kwargs):
+            if threading.current_thread() is threading.main_thread():
+                sent.append(calls)
+            return send(port, calls, *args, **kwargs)
+
+        return count
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SyncPort, "run", counting(SyncPort.run))
+        patch.setattr(SyncPort, "all", counting(SyncPort.all))
+        likes.invalidate(2)
+    assert len(sent) == trips
+    assert client.command("KEYS", f"{{{namespace}:*}}:[NL]:*") == []
+    assert likes.usage().memory == 0
+
+
+async def test_broken_budget_fails_no_invalidation(open_likes, engine, client):
+    likes = open_likes()
+    await likes.preload([1])
+    client.command("SET", likes.api._shards[0].keys.reservations, "of the wrong type")
+    await likes.invalidate(1)
+    assert not client.command("EXISTS", likes.api._shards.of("1").keys.head("1"))

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
 from typing import Any, Final, cast
 
-from sqlalchemy import Column, Connection, Engine, Table, event, select, text
+from sqlalchemy import Column, Connection, Engine, Table, TwoPhaseTransaction, event, select, text
 from sqlalchemy.exc import NoReferenceError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
@@ -377,7 +377,9 @@ class Ledger:
     def add(self, connection: Connection, follower: Follower) -> Entry:
         """Return a new entry, which takes effect with the commit."""
         if not self._awaited:
-            for name in ("commit", "prepare_twophase", "commit_twophase"):
+            has_two_phases = isinstance(connection.get_transaction(), TwoPhaseTransaction)
+            names = ("prepare_twophase", "commit_twophase") if has_two_phases else ("commit",)
+            for name in names:  # Adding a listener is slow, and each click needs its own.
                 event.listen(connection, name, _before_commit)
         own = self._transaction
         # A session that has only joined the transaction may be a test's, whose connection never commits.
