@@ -9,6 +9,7 @@ from fencepost import ConfigMismatch, Refused, ServerError, Unavailable
 from fencepost.integrations.django.likes import get_likes, store_of
 from fencepost.integrations.django.receivers import like_signals
 from fencepost.likes import LikeStatus
+from fencepost.likes.protocol import layout
 from fencepost.wire.retry import blame_server
 from integrations.django_project.forum.models import Comment, Guest, Heart, Member, Photo, Post
 from integrations.django_project.like_site import (
@@ -18,6 +19,7 @@ from integrations.django_project.like_site import (
     on_every_database,
     on_servers,
     on_sqlite,
+    unseen,
 )
 from support.until import until_sync
 
@@ -204,3 +206,24 @@ def test_each_item_loses_the_likes_of_all_deleted_users():
     Post.objects.filter(pk=posts[2].pk).update(like_count=1)  # A count that is too low stops at 0.
     Member.objects.exclude(pk=people[3].pk).delete()
     assert [counts(post) for post in posts] == [(1, 1, 1), (1, 1, 1), (0, 0, 0)]
+
+
+@on_every_database
+def test_user_with_many_likes_is_deleted_with_few_calls(monkeypatch):
+    likes, (ann, bob) = get_likes("posts"), members(2)
+    Post.objects.bulk_create(Post(like_count=2) for _ in range(120))
+    ids = [*Post.objects.order_by("pk").values_list("pk", flat=True)]
+    fan = Post.fans.through
+    rows = [fan(post_id=pk, member_id=bob.pk) for pk in ids]
+    unseen(fan).bulk_create(rows + [fan(post_id=pk, member_id=ann.pk) for pk in ids[1:]])
+    Post.objects.filter(pk=ids[1]).update(like_count=0)  # A count that is too low stops at 0.
+    likes.preload(ids)
+    scripts = []
+    invalidation = layout._invalidation
+    monkeypatch.setattr(layout, "_invalidation", lambda p: scripts.append(p) or invalidation(p))
+    user = ann.pk
+    ann.delete()
+    stored = Post.objects.order_by("pk").values_list("like_count", flat=True)
+    assert [*stored] == [2, 0, *[1] * 118]
+    assert set(likes.status_many(ids[2:], user).values()) == {LikeStatus(False, 1)}
+    assert 0 < len(scripts) <= likes.options.shards
