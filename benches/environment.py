@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 
 from benches.peers import VENVS
+from support.servers.mariadb import find_mariadb
 from support.servers.postgres import find_postgres
 from support.servers.valkey import find_binary
 
@@ -42,5 +43,8 @@ def _version(name: str) -> str:
         program = find_binary("valkey") if name == "Valkey" else find_postgres() / "postgres"
         output = subprocess.check_output([program, "--version"], text=True)
         return re.findall(r"\d+\.[\d.]+", output)[0]
+    if name == "MariaDB":
+        output = subprocess.check_output([find_mariadb(), "--version"], text=True)
+        return re.findall(r"Ver (\d+\.[\d.]+)", output)[0]
     path = [*sys.path, *map(str, VENVS.glob("*/lib/*/site-packages"))]
     return next(iter(metadata.distributions(name=name, path=path))).version

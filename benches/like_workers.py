@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from benches.clients import Round
-from benches.database import ARCHIVED_POSTS, CURRENT_POSTS, like_store, postgres
+from benches.database import postgres
+from benches.like_site import ARCHIVED_POSTS, CURRENT_POSTS, like_store
 from benches.likes import LIKES, WRONG_COUNTS
 from benches.peers import NotInstalled
 from benches.plans import check_plans

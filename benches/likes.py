@@ -9,8 +9,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from benches.clients import Round
-from benches.database import CURRENT_POSTS, OLD_POSTS, POSTS, like_store, postgres, postgres_cpu
+from benches.database import postgres, postgres_cpu
 from benches.delay import delayed
+from benches.like_site import CURRENT_POSTS, OLD_POSTS, POSTS, like_store
 from benches.plans import check_plans
 from benches.rounds import (
     Contestant,
@@ -32,6 +33,12 @@ LIKES = 1_000_000
 _CLICKED_POSTS = 3_000
 _ROUND_TRIP = 0.001
 _LONE_CLICKS = {"Lone click, committed": {}, "Lone click, committed, with where=": {"where": True}}
+_OWN_VIEWS = {
+    "Own view": {"has_count": False},
+    "Own view, popular post": {"has_count": False, "posts": (1, 1), "processes": 4},
+    "Own view with count=": {},
+    "Own view with count=, popular post": {"posts": (1, 1), "processes": 4},
+}
 WRONG_COUNTS = """
 SELECT count(*) FROM posts LEFT JOIN (SELECT post_id id, count(*) n FROM post_likes GROUP BY 1) likes
 USING (id) WHERE like_count <> coalesce(n, 0)
@@ -185,6 +192,9 @@ def clicks(settings: Settings) -> Iterator[Row]:
         popular = partial(measure, posts=(1, 1), processes=4)
         yield popular("Popular post, write-behind", "behind")
         yield popular("Popular post, committed", "committed")
+        for work, options in settings.wanted(_OWN_VIEWS).items():
+            site.warm(_CLICKED_POSTS)
+            yield lone(work, kind="own", **options)
 
 
 def large(settings: Settings) -> Iterator[Row]:

@@ -79,11 +79,16 @@ def python_for(library: str) -> Path:
 def client_process(
     module: str, library: str, cpu: Callable[[], float] | None, arguments: Mapping[str, Any]
 ) -> Iterator[Contestant]:
-    """Start a library's client from ``benches.clients``, in its own environment if it has one."""
+    """Start a library's client from ``benches.clients``, in its own environment if it has one.
+
+    It is a baseline unless "fencepost" is in the library's name, or is the argument ``side``.
+    """
     name = f"{module}:{re.sub('[-. ]', '_', library.lower())}"
     command = [python_for(library), "-m", "benches.clients", name, json.dumps(arguments)]
     pipe = subprocess.PIPE
     env = os.environ | {"PGAPPNAME": library}  # The check of plans tells the sides apart by it.
+    if "fencepost" not in arguments.get("side", library).lower():
+        env["BENCH_BASELINE"] = "1"
     with subprocess.Popen(
         command, stdin=pipe, stdout=pipe, text=True, cwd=ROOT, env=env
     ) as process:

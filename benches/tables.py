@@ -66,6 +66,8 @@ def render(section: str, rows: Sequence[Row]) -> str:
         return _busy_key(rows)
     if section == "like_workers":
         return _like_workers(rows)
+    if section in ("named_likers", "deleted_users"):
+        return _total_cpu(rows)
     if section == "own_queries":
         return _own_queries(rows)
     if section == "reactions":
@@ -218,6 +220,16 @@ def _like_workers(rows: Sequence[Row]) -> str:
         ]
         lines.append([row["work"], *cells, f"{number(row['server_bytes'] / 1e6)} MB"])
     return _table(["Work", "Median", "p99", "Database CPU", "Total CPU", "Valkey memory"], lines)
+
+
+def _total_cpu(rows: Sequence[Row]) -> str:
+    lines = []
+    for row in rows:
+        ours, (ratios,) = row["fencepost"], row["ratios"].values()
+        time = [f"{number(1e3 / ours['rate'])} ms", _ratio(*ratios["rate"])]
+        cpu = [f"{number(ours['client_us'] / 1e3)} ms", _ratio(*ratios["client_us"])]
+        lines.append([row["work"], *time, *cpu])
+    return _table(["Work", "Time", "vs the ORM", "Total CPU", "vs the ORM"], lines)
 
 
 def _own_queries(rows: Sequence[Row]) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from benches.clients import Round, RunRound, Stopwatch, in_threads
-from benches.database import TABLES, post_likes, posts
+from benches.like_site import TABLES, post_likes, posts
 
 _metadata = sa.MetaData()
 _posts = posts.to_metadata(_metadata)
@@ -21,9 +21,10 @@ class Clicks:
     """What a process does.
 
     Attributes:
-        kind: The durability of its likes.
+        kind: The durability of its likes, or ``own`` if the site's own view writes them.
         posts: The first and the last post that it chooses from.
         where: Whether only the rows with ``value`` 1 are likes.
+        has_count: Whether the store is given the count column.
     """
 
     url: str
@@ -32,6 +33,7 @@ class Clicks:
     likes: int
     posts: tuple[int, int]
     where: bool = False
+    has_count: bool = True
 
     def engine(self) -> sa.Engine:
         """Return an engine without prepared statements. On a site, each page's ROLLBACK drops them."""
@@ -49,7 +51,10 @@ async def fencepost(**arguments: Any) -> AsyncIterator[RunRound]:
 
     work = Clicks(**arguments)
     where = {"value": 1} if work.where else None
-    store = SqlLikes(work.engine(), **TABLES | {"likes": _votes, "where": where})
+    count = _posts.c.like_count if work.has_count else None
+    tables = {"item": _posts.c.id, "count": count, "likes": _votes, "where": where}
+    engine = work.engine()
+    store = SqlLikes(engine, **TABLES | tables)
     run = in_threads(lambda: likes.like(*work.draw()), 1)
 
     async def run_and_drain(seconds: float) -> Round:
@@ -59,12 +64,21 @@ async def fencepost(**arguments: Any) -> AsyncIterator[RunRound]:
         return replace(watch.stop(result.calls), p99=result.p99)
 
     with Client.from_url(work.url, timeout=30) as client:
-        likes = client.likes("posts", store=store, durability=work.kind)
+        durability = "behind" if work.kind == "behind" else "committed"
+        likes = client.likes("posts", store=store, durability=durability)
         likes.check()
-        yield run if work.kind == "committed" else run_and_drain
+        if work.kind == "own":
+            yield _view(work, engine)
+        else:
+            yield run if work.kind == "committed" else run_and_drain
 
 
 async def sqlalchemy_orm(**arguments: Any) -> AsyncIterator[RunRound]:
+    work = Clicks(**arguments)
+    yield _view(work, work.engine())
+
+
+def _view(work: Clicks, engine: sa.Engine) -> RunRound:
     """Insert the like and update the count in one transaction."""
     from sqlalchemy.orm import DeclarativeBase, sessionmaker
 
@@ -77,8 +91,7 @@ async def sqlalchemy_orm(**arguments: Any) -> AsyncIterator[RunRound]:
     class Vote(Base):
         __table__ = _votes
 
-    work = Clicks(**arguments)
-    sessions = sessionmaker(work.engine())
+    sessions = sessionmaker(engine)
 
     def like() -> None:
         post, user = work.draw()
@@ -87,4 +100,4 @@ async def sqlalchemy_orm(**arguments: Any) -> AsyncIterator[RunRound]:
             session.add(Vote(post_id=post, user_id=user))
             session.execute(count)
 
-    yield in_threads(like, 1)
+    return in_threads(like, 1)

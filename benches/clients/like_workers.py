@@ -15,7 +15,9 @@ import msgspec
 
 from benches.clients import Round, RunRound, Stopwatch
 from benches.clients.likes import FEED, LIKE, UNLIKE
-from benches.database import ARCHIVED_POSTS, CURRENT_POSTS, TABLES, like_store
+from benches.like_site import ARCHIVED_POSTS, CURRENT_POSTS, TABLES, like_store
+lazy from fencepost import AsyncClient, Client
+lazy from fencepost.likes import AsyncSqlLikes, LikeOptions
 
 _POSTS = "SELECT id, like_count, title FROM posts WHERE id = ANY($1::bigint[])"
 _CURRENT = range(1, CURRENT_POSTS + 1)
@@ -130,9 +132,6 @@ async def psycopg(**arguments: Any) -> AsyncIterator[RunRound]:
     """Use the sync client, or one prepared statement per request."""
     from psycopg import RawCursor, connect
 
-    from fencepost import Client
-    from fencepost.likes import LikeOptions
-
     work = Worker(**arguments)
     query = FEED if work.page == "likes" else FEED.replace("like_count", "like_count, title")
 
@@ -168,9 +167,6 @@ async def asyncpg(**arguments: Any) -> AsyncIterator[RunRound]:
     """Use the async client, or one prepared statement per request on a pool without a reset query."""
     from asyncpg import create_pool
     from sqlalchemy.ext.asyncio import create_async_engine
-
-    from fencepost import AsyncClient
-    from fencepost.likes import AsyncSqlLikes, LikeOptions
 
     work = Worker(**arguments)
     named = {"server_settings": {"application_name": work.side}}

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from benches.clients import Round, RunRound, Stopwatch, in_coroutines, in_threads
-from benches.database import CURRENT_POSTS, OLD_POSTS, POSTS, like_count, like_store, liker
+from benches.like_site import CURRENT_POSTS, OLD_POSTS, POSTS, like_count, like_store, liker
 
 _CHANGE = """
 WITH changed AS ({} RETURNING 1),
@@ -190,16 +190,16 @@ async def sqlalchemy_orm(**arguments: Any) -> AsyncIterator[RunRound]:
     from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
     from sqlalchemy.orm import DeclarativeBase
 
-    from benches import database
+    from benches import like_site
 
     class Base(DeclarativeBase):
         pass
 
     class Post(Base):
-        __table__ = database.posts
+        __table__ = like_site.posts
 
     class Like(Base):
-        __table__ = database.post_likes
+        __table__ = like_site.post_likes
 
     work = Workload(**arguments)
     engine = create_async_engine(

@@ -8,10 +8,10 @@ from typing import Any
 import redis.asyncio
 
 from benches.clients import RunRound, in_coroutines, in_threads
-from fencepost import AsyncClient, Client
-from fencepost._core.aio import token
-from fencepost._core.keys import lock_keys
-from fencepost.lock.protocol import AcquireRequest, LockTarget
+lazy from fencepost import AsyncClient, Client
+lazy from fencepost._core.aio import token
+lazy from fencepost._core.keys import lock_keys
+lazy from fencepost.lock.protocol import AcquireRequest, LockTarget
 
 NAMES = [f"order:{number}" for number in range(5000)]
 

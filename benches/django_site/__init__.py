@@ -1,0 +1,1 @@
+"""The models of the Django site in ``benches.clients.django_likes``."""
