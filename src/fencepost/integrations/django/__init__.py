@@ -3,13 +3,13 @@
 The modules ``tasks``, ``outbox``, ``guards`` and ``likes`` have further dependencies and are imported
 separately.
 
-``mail`` is an email backend, and ``dashboard`` is an app for the admin.
+``mail`` is an email backend. ``dashboard`` and ``schedules`` are optional apps with pages in the admin.
 
 Django loads ``apps``, ``checks``, ``cache``, ``models``, ``fields`` and ``management``. A worker's
 children run ``worker_child``. ``orm`` describes like models, ``receivers`` follows their writes,
-and ``db`` follows connections. ``clients`` and ``locations`` read the settings. ``outages``,
-``translation`` and ``errors`` handle server failures. ``like_signals`` is the path of ``LikeQuerySet``
-in migrations and pickles.
+and ``db`` follows connections. ``clients``, ``locations`` and ``tenants`` read the settings.
+``outages``, ``translation`` and ``errors`` handle server failures. ``like_signals`` is the path of
+``LikeQuerySet`` in migrations and pickles.
 """
 
 from typing import TYPE_CHECKING

@@ -12,7 +12,7 @@ from django.urls import path, reverse, reverse_lazy
 from fencepost.dashboard.blocking import BlockingMonitor, Visit
 from fencepost.integrations.django.clients import get_client
 from fencepost.integrations.django.dashboard.models import Dashboard
-from fencepost.integrations.django.dashboard.tenants import in_tenant_schema
+from fencepost.integrations.django.tenants import in_tenant_schema
 
 __all__ = ["Dashboard", "DashboardAdmin"]
 

@@ -2,25 +2,16 @@
 
 from typing import Any
 
-from django.apps import apps
 from django.conf import settings
 from django.core.checks import Info
-from django.db import DEFAULT_DB_ALIAS, connections
 
-
-def in_tenant_schema() -> bool:
-    """Return whether django-tenants has selected another schema than the public one."""
-    if not apps.is_installed("django_tenants"):
-        return False
-    public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
-    connection = connections[getattr(settings, "TENANT_DB_ALIAS", DEFAULT_DB_ALIAS)]
-    return bool(getattr(connection, "schema_name", public) != public)
+from fencepost.integrations.django.tenants import has_tenants
 
 
 def check_key_function(**_: object) -> list[Any]:
     """Point out a sign of tenants that the dashboard cannot tell apart."""
     has_function = settings.CACHES.get("default", {}).get("KEY_FUNCTION")
-    if not has_function or apps.is_installed("django_tenants"):
+    if not has_function or has_tenants():
         return []
     # This is no warning, because the function may only hash its keys.
     note = Info(

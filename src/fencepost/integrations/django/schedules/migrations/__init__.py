@@ -1,0 +1,1 @@
+"""The migrations of the table of schedules. A released migration never changes."""
