@@ -7,12 +7,13 @@ from fencepost._core import commands, validate
 from fencepost._core.port import Port
 from fencepost.jobs import history, inspect
 from fencepost.jobs.binding import QueueBinding
-from fencepost.jobs.encoding.record import Body
+from fencepost.jobs.encoding.record import MAIL_TASK, Body
 from fencepost.jobs.protocol import QueueContext
 from fencepost.jobs.search import INTERNAL_PREFIX, Search, select_jobs
 from fencepost.jobs.selection import Selection, own_call
 
 ListedState: TypeAlias = Literal["due", "ready", "running", "dead"]
+_MAX_NAMES: Final = 5
 _SAMPLE: Final = 500
 _SAMPLE_BYTES: Final = 1 << 20
 
@@ -60,33 +61,39 @@ async def closest_tasks(
     io: Port, queue: QueueContext, task: str, max_jobs: int = 100_000
 ) -> list[str]:
     """Return the closest names if a queue has no trace of a task, and otherwise none."""
-    known = await _declared_tasks(io, queue)
+    known = await declared_tasks(io, queue)
     if task not in known:
         known |= await _sample_tasks(io, queue)
     if task in known:
         return []
     search = Search(io, queue, inspect.STATES, Selection(task), max_jobs=max_jobs)
     found, progress = await search.find(1)
-    return [] if found or progress.cursor else _closest(task, known)
+    return [] if found or progress.cursor else rank_tasks(task, known)
+
+
+def rank_tasks(task: str, names: set[str]) -> list[str]:
+    """Return the closest names. Those that contain the text come first, however long their path is."""
+    containing = {name for name in names if task.casefold() in name.casefold()}
+    return [*_closest(task, containing), *_closest(task, names - containing)][:_MAX_NAMES]
 
 
 async def is_likely_typo(io: Port, queue: QueueContext, task: str) -> bool:
     """Return whether a name is almost that of a declared task. This reads no job."""
-    declared = await _declared_tasks(io, queue)
+    declared = await declared_tasks(io, queue)
     return task not in declared and bool(_closest(task, declared, cutoff=0.85))
 
 
 def _closest(task: str, names: set[str], cutoff: float = 0) -> list[str]:
     from difflib import get_close_matches  # Only tools need it, so a site does not import it.
 
-    return get_close_matches(task, names, n=5, cutoff=cutoff)
+    return get_close_matches(task, names, n=_MAX_NAMES, cutoff=cutoff)
 
 
-async def _declared_tasks(io: Port, queue: QueueContext) -> set[str]:
+async def declared_tasks(io: Port, queue: QueueContext) -> set[str]:
     """Return the tasks that workers have declared. Django's workers need not declare theirs."""
     rules = await io.run(commands.hgetall(queue.keys.rules))
     names = {field[1:] for field in rules if field.startswith("t")}
-    return {name for name in names if not name.startswith(INTERNAL_PREFIX)}
+    return set(filter(is_suggested, names))
 
 
 async def _sample_tasks(io: Port, queue: QueueContext) -> set[str]:
@@ -97,7 +104,12 @@ async def _sample_tasks(io: Port, queue: QueueContext) -> set[str]:
         search = Search(io, queue, [state], Selection(), max_bytes=_SAMPLE_BYTES)
         found, _ = await search.find(_SAMPLE)
         names.update(call.task for job in found for call in (job.body, own_call(job.body)))
-    return {name for name in names if name and not name.startswith(INTERNAL_PREFIX)}
+    return set(filter(is_suggested, names))
+
+
+def is_suggested(task: str) -> bool:
+    """Return whether a search offers a task. Of fencepost's own, a site sends only the mail task."""
+    return task == MAIL_TASK or (bool(task) and not task.startswith(INTERNAL_PREFIX))
 
 
 def _queued_job(job: inspect.JobSummary, body: Body, state: ListedState) -> QueuedJob:

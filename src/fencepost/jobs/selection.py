@@ -18,6 +18,7 @@ TERMINAL_WIDTH: Final = 40
 """Maximum number of characters per argument in the terminal's lists."""
 PAGE_WIDTH: Final = 200
 """Maximum number of characters per argument in the dashboard's lists."""
+_WIDTHS: Final = (TERMINAL_WIDTH, PAGE_WIDTH, sys.maxsize)
 _MAX_CALL: Final = 1000
 _CONTEXT: Final = 30  # An excerpt has this many characters on each side of the match.
 
@@ -29,7 +30,7 @@ class Selection:
     Attributes:
         task: The whole name of a task. A Django task also has its import path as a name.
         match: Text in the id, the arguments or the last error, or a whole call as a list prints it.
-            Case is ignored.
+            The call may omit its module. Case is ignored.
     """
 
     task: str | None = None
@@ -89,12 +90,14 @@ class Selection:
 
 def _is_printed_call(wanted: str, body: Body, call: Body) -> bool:
     """Return whether a folded text is the whole call. A part, such as "(404)", may mean an error."""
-    return any(
-        wanted == format_call(named, width).casefold()
-        for named in (body, call)
-        if wanted.startswith(named.task.casefold())
-        for width in (TERMINAL_WIDTH, PAGE_WIDTH, sys.maxsize)
-    )
+    for named in (body, call):
+        parts = (named.task or "unreadable").casefold().split(".")
+        for first in range(len(parts)):
+            if wanted.startswith(f"{'.'.join(parts[first:])}("):
+                whole = ".".join([*parts[:first], wanted])
+                if any(whole == format_call(named, width).casefold() for width in _WIDTHS):
+                    return True
+    return False
 
 
 def _argument_texts(call: Body) -> Iterator[str]:
