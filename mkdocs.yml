@@ -62,7 +62,7 @@ nav:
   - Caching: [cache.md, cached-functions.md, cache-writes.md, near-cache.md, hotkeys.md, eviction.md]
   - Coordination: [locks.md, redlock.md, elections.md]
   - Jobs: [jobs.md, workers.md, chains.md, cron.md, job-limits.md, outbox.md, finding-jobs.md]
-  - Integrations: [django.md, django-tasks.md, django-mail.md, django-guards.md, sqlalchemy.md, transactions.md]
+  - Integrations: [django.md, django-tasks.md, django-schedules.md, django-mail.md, django-guards.md, sqlalchemy.md, transactions.md]
   - Production: [production.md, deployment.md, embedded.md, operations.md, stored-data.md, runbook.md, sql-failures.md, observability.md, dashboard.md, benchmarks.md]
   - Testing: [testing.md, explorer.md]
   - Guarantees:

@@ -54,7 +54,7 @@ import importlib, pkgutil, django, django.conf, fencepost
 # Django defines models and tasks only in a configured project.
 apps = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")]
 django.conf.settings.configure(
-    INSTALLED_APPS=[*apps, "fencepost.integrations.django.dashboard"],
+    INSTALLED_APPS=[*apps, *(f"fencepost.integrations.django.{name}" for name in ("dashboard", "schedules"))],
     TASKS={"default": {"BACKEND": "fencepost.integrations.django.tasks.FencepostBackend"}},
 )
 django.setup()

@@ -1,4 +1,4 @@
-"""With django-tenants, only the public schema's admin has the dashboard, and workers use that schema."""
+"""With django-tenants, only the public schema's admin has fencepost's pages, and workers use that schema."""
 
 import json
 import sys
@@ -62,15 +62,17 @@ from django.core import checks
 from django.core.mail import send_mail
 from django.core.management import call_command
 from django.db import connection
-from django.test import Client
+from django.test import Client, override_settings
 from django.urls import path
 from django_tenants.utils import schema_context
 from fencepost.integrations.django import get_client
 from fencepost.integrations.django.dashboard import admin as dashboard
+from fencepost.integrations.django.schedules import admin as schedules
 from fencepost.local import LocalCache
 
 urlpatterns = [path("admin/", admin.site.urls)]
 ROOT = "/admin/fencepost_dashboard/dashboard/"
+SCHEDULES = "/admin/fencepost_schedules/schedule/"
 call_command("makemigrations", "customers", verbosity=0)
 call_command("migrate_schemas", verbosity=0)
 for name in ("main", "acme"):
@@ -94,15 +96,21 @@ def visit(name):
         "status": browser.get(ROOT).status_code,
         "argument": "ann@acme.test" in browser.get(f"{ROOT}job?name=default&id={job.id}").text,
     }
+    seen["schedules"] = [browser.get(f"{SCHEDULES}{page}").status_code for page in ("", "add/", "preview/")]
+    seen["schedules"].append(SCHEDULES in browser.get("/admin/").text)
     browser.post(f"{ROOT}actions/pause?name=default")
     seen["pauses"] = queue.count().paused
     queue.resume()
     return seen
 
 found = {"tenant": visit("acme"), "public": visit("main")}
-dashboard.in_tenant_schema = lambda: False
+dashboard.in_tenant_schema = schedules.in_tenant_schema = lambda: False
 found["control"] = visit("acme")
 found["notes"] = [each.id for each in checks.run_checks() if "fencepost" in each.id]
+found["misplaced"] = []
+for wrong in ({"TENANT_APPS": settings.SHARED_APPS}, {"SHARED_APPS": settings.TENANT_APPS}):
+    with override_settings(**wrong):
+        found["misplaced"] += [each.id for each in checks.run_checks(tags=["fencepost"])]
 native, local = get_client().cache("shared", ttl=60), LocalCache(10)
 own = local.cached()(lambda: connection.schema_name)
 found["caches"] = []
@@ -114,7 +122,7 @@ call_command("fencepost_worker", "--burst", "--concurrency=1", verbosity=0)
 print(json.dumps(found | {"schemas": work.schemas}))
 """
 CONTRIB = [f"django.contrib.{name}" for name in ("contenttypes", "auth", "admin", "sessions")]
-FENCEPOST = ["fencepost.integrations.django", "fencepost.integrations.django.dashboard"]
+FENCEPOST = [f"fencepost.integrations.django{app}" for app in ("", ".dashboard", ".schedules")]
 APPS = ["django_tenants", "customers", *CONTRIB, "django.contrib.messages", *FENCEPOST]
 PROCESSORS = [
     "django.template.context_processors.request",
@@ -166,10 +174,12 @@ def test_site_with_django_tenants(server_url, namespace, connect_database, datab
     command = [sys.executable, "-c", SITE, json.dumps(config)]
     found = json.loads(preloaded.DJANGO.check_output(command, cwd=tmp_path).splitlines()[-1])
 
-    assert found["tenant"] == {"link": False, "status": 403, "argument": False, "pauses": False}
+    denied = {"link": False, "status": 403, "argument": False, "pauses": False}
+    assert found["tenant"] == denied | {"schedules": [403, 403, 403, False]}
     allowed = {"link": True, "status": 200, "argument": True, "pauses": True}
+    allowed["schedules"] = [200, 200, 200, True]
     assert found["public"] == found["control"] == allowed
-    assert found["notes"] == []
+    assert (found["notes"], found["misplaced"]) == ([], ["fencepost.E012"] * 2)
     # The manual states the rest: a task, one with schema_context(), a mail, and one after set_schema().
     assert found["schemas"] == ["main", "acme", "main", "main"]
     assert found["caches"] == [["acme", "acme"]] * 2

@@ -14,7 +14,7 @@ from django.views.decorators.http import require_safe
 
 from fencepost.errors import FencepostError, OutcomeUnknown
 from fencepost.integrations.django.schedules import runs, timing
-from fencepost.integrations.django.schedules.forms import CALL_FIELDS, TIMING_FIELDS, ScheduleForm
+from fencepost.integrations.django.schedules.forms import CALL_FIELDS, ScheduleForm
 from fencepost.integrations.django.schedules.models import Schedule
 from fencepost.integrations.django.tasks.backend import home_queue
 from fencepost.integrations.django.tasks.framework import exceptions
@@ -75,9 +75,10 @@ class ScheduleAdmin(admin.ModelAdmin):
 
     def get_fieldsets(self, request: Any, obj: Any = None) -> list[Any]:
         """Return the sections of the form. A new row has no history."""
-        history = [("Last run", {"fields": _HISTORY})] if obj else []
-        when = (*TIMING_FIELDS, "enabled", "next_runs")
-        return [(None, {"fields": ("name", *CALL_FIELDS)}), ("When", {"fields": when}), *history]
+        call = (("name", "task"), ("args", "kwargs"))
+        when = (("cron", "timezone"), "every", "enabled", "next_runs")
+        history = [("Last run", {"fields": (_HISTORY,)})] if obj else []
+        return [(None, {"fields": call}), ("When", {"fields": when}), *history]
 
     def get_urls(self) -> list[Any]:
         """Add the views for the next runs and for "Run now"."""
@@ -94,7 +95,9 @@ class ScheduleAdmin(admin.ModelAdmin):
     @admin.display(description="When")  # type: ignore[untyped-decorator]
     def when(self, row: Schedule) -> str:
         """Return the expression with its zone, or the interval."""
-        return f"{row.cron} ({timing.zone_name(row.timezone)})" if row.cron else f"every {row.every}"
+        return (
+            f"{row.cron} ({timing.zone_name(row.timezone)})" if row.cron else f"every {row.every}"
+        )
 
     @admin.display(description="Problem", ordering="error")  # type: ignore[untyped-decorator]
     def problem(self, row: Schedule) -> str:
@@ -106,7 +109,9 @@ class ScheduleAdmin(admin.ModelAdmin):
         """Return the next three run times, in an element that the page's script updates."""
         url = f"{self._url('preview')}?id={row.pk or ''}"
         content = _next_runs(row)
-        return format_html('<span id="next-runs" role="status" data-url="{}">{}</span>', url, content)
+        return format_html(
+            '<span id="next-runs" role="status" data-url="{}">{}</span>', url, content
+        )
 
     @admin.display(description="Last result")  # type: ignore[untyped-decorator]
     def last_result(self, row: Schedule) -> str:

@@ -59,8 +59,11 @@ class ScheduleForm(forms.ModelForm):
         if not self.is_bound or self.errors or self.instance.enabled:
             return
         problems = self.instance.problems()
+        edited = {
+            name for name, value in self.cleaned_data.items() if value != self.initial.get(name)
+        }
         for group in (CALL_FIELDS, TIMING_FIELDS):
-            if self.instance.pk is None or set(group).intersection(self.changed_data):
+            if self.instance.pk is None or edited.intersection(group):
                 for name in problems.keys() & group:
                     self.add_error(None, ValidationError({name: problems[name]}))
 
