@@ -415,8 +415,8 @@ def test_pasted_spaces_do_not_hide_a_cache_entry(client, page):
         expect(explain(name, key).locator(".badge")).to_have_text("fresh")
         press(page, "Invalidate")
         assert {key for key in ("a", "b", "b ") if cache.peek(key)} == left
-    expect(explain("product", "b")).to_contain_text("This cache has no entries")
-    expect(explain("products", "c")).not_to_contain_text("This cache has no entries")
+    expect(explain("product", "b")).to_contain_text("No native cache named product has")
+    expect(explain("products", "c")).to_contain_text("No entry is stored")
 
 
 def test_actions_keep_the_search_and_the_tab(webhooks, page):

@@ -116,3 +116,33 @@ async def test_missing_key_links_to_similar_ones(http, client):
     page = (await http.get("/cache?name=shop&key=42")).text
     assert 'key=%3Cb%3E42">&lt;b&gt;42</a>' in page
     assert "Similar key" not in (await http.get("/cache?name=shop&key=43")).text
+
+
+async def test_hot_key_is_found_with_its_badge(visit, client):
+    async def shown(name, key):
+        page = (await visit().get("/cache", params={"name": name, "key": key})).text
+        return re.search(r'<code>(.*)</code>\s*<span class="badge \w*">(\w+)', page).groups()
+
+    client.cache("shop").set_many({"42": 1, "very": 1, "very hot": 1})
+    for name, key in [("", "cache:shop:42 hot"), ("cache:shop:42\thot ", ""), ("shop", "42 hot")]:
+        assert await shown(name, key) == ("42", "fresh")
+    assert await shown("", "cache:shop:very hot") == ("very hot", "fresh")
+    assert await shown("", "cache:shop:very hot hot") == ("very hot", "fresh")
+    assert await shown("shop", "not hot") == ("not hot", "gone")
+
+
+async def test_partial_scan_does_not_take_an_unknown_name_for_a_cache(http, client, monkeypatch):
+    monkeypatch.setattr("fencepost.operations.cache._MAX_SCANS", 0)
+    page = (await http.get("/cache?name=default&key=menu")).text
+    assert ("part of the server" in page, "covers only native caches" in page) == (True, True)
+    assert ("No entry is stored" in page, "/actions/" in page) == (False, False)
+
+
+async def test_search_finds_a_call_without_its_module(http, client):
+    queue = client.jobs("shop")
+    for task, order in [("shop.tasks.invoice", 1042), ("shop.tasks.invoice", 10421)]:
+        queue.task(task).send(order)
+    queue.task("shop.tasks.void_invoice").send(1042)
+    for match, count in [("invoice(1042)", 1), ("Tasks.invoice(1042)", 1), ("voice(1042)", 0)]:
+        page = await http.get("/queue", params={"name": "shop", "match": match})
+        assert page.text.count("<article") == count

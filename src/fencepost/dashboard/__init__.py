@@ -1,9 +1,12 @@
 """An operations page for one namespace. ``create_app`` returns it as an ASGI application.
 
-``app`` assembles ``pages`` and ``job_pages``, which read, and ``actions``, which write.
-``reviewed_jobs`` connects a bulk action with its confirmation. ``access`` decides who may use them.
-``monitor`` runs the queries of ``fencepost.operations``. ``blocking`` serves the same pages
-without an event loop, for Django's admin.
+``app`` assembles ``pages``, ``job_pages`` and ``cache_page``, which read, and ``actions``, which write.
+``notices`` has the texts of their results, and ``reviewed_jobs`` connects a bulk action with its
+confirmation. ``access`` decides who may use them. ``monitor`` runs the queries of
+``fencepost.operations``.
+
+``blocking`` serves the same pages without an event loop, for Django's admin. ``site`` describes what
+the admin adds to them, which ``outbox`` and ``action_log`` show.
 """
 
 try:

@@ -13,9 +13,11 @@ from fencepost._context import ClientContext
 from fencepost._core.keys import like_shard
 from fencepost._core.text import printable
 from fencepost.cache.protocol import dead_letters
-from fencepost.dashboard import pages, reviewed_jobs
+from fencepost.dashboard import outbox, pages, reviewed_jobs
 from fencepost.dashboard.monitor import Monitor
+from fencepost.dashboard.notices import ACTIONS
 from fencepost.dashboard.pages import requested_view, url
+from fencepost.dashboard.site import site_of
 from fencepost.errors import OutcomeUnknown, Refused, Unavailable
 from fencepost.jobs import CancelResult, QueueOptions, inspect, protocol
 from fencepost.jobs.binding import QueueBinding
@@ -36,7 +38,8 @@ async def perform(request: Request) -> Response:
         raise HTTPException(403, "This dashboard is read-only. Nothing was changed.")
     monitor, action = request.app.state.monitor, request.path_params["action"]
     pages.requested_page(request)  # The page of the result must not fail.
-    peer = getattr(request.app.state, "user", request.client.host if request.client else None)
+    site = site_of(request)
+    peer = site.user if site else request.client and request.client.host
     # An action that fails may still have been applied, so it is logged first.
     log.info("%s %r requested by %r", printable(action), dict(request.query_params), peer)
     if action in ("pause", "resume", "retry-now"):
@@ -58,6 +61,17 @@ async def perform(request: Request) -> Response:
     else:
         raise HTTPException(404)
     return RedirectResponse(target, 303)
+
+
+def not_done(request: Request, action: str) -> Response:
+    """Lead back to the page of an action that a sign-in page has interrupted, and say so there."""
+    if action not in ACTIONS:
+        raise HTTPException(404)
+    query, (_, place) = request.query_params, ACTIONS[action]
+    names = {"queue": ["name", "id"], "journal": ["kind", "name"], "cache": ["name", "key"]}[place]
+    target = {name: query[name] for name in names if name in query} | requested_view(request)
+    path = "/job" if "id" in target else f"/{place}"
+    return RedirectResponse(url(request, path, **target, done=f"not-done-{action}"), 303)
 
 
 async def _open_queue(request: Request, monitor: Monitor) -> QueueBinding:
@@ -158,7 +172,8 @@ def _to_job(request: Request, queue: QueueBinding, id: str, done: str) -> str:
 async def _back_to_list(request: Request, queue: QueueBinding, **result: object) -> str:
     """Return the link to the tab and the search from which an action was taken."""
     monitor: Monitor = request.app.state.monitor
-    if not await monitor.run(inspect.exists, monitor.client.port, queue.context):
+    exists = await monitor.run(inspect.exists, monitor.client.port, queue.context)
+    if not (exists or outbox.has_rows(request, queue.name)):
         await monitor.expire()  # A queue that has had no worker disappears with its last job.
         return url(request, "/", **result)
     return url(request, "/queue", name=queue.name, **requested_view(request), **result)

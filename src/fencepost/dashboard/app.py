@@ -12,7 +12,7 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Route
 
 from fencepost.client import AsyncClient, Client
-from fencepost.dashboard import job_pages, pages
+from fencepost.dashboard import action_log, cache_page, job_pages, pages
 from fencepost.dashboard.access import AccessMiddleware, AccessPolicy, Authorize
 from fencepost.dashboard.actions import perform
 from fencepost.dashboard.monitor import Monitor
@@ -31,7 +31,8 @@ ROUTES: Final = (
     Route("/queue/summary", pages.queue_summary),
     Route("/journal", pages.journal),
     Route("/journal/summary", pages.journal_summary),
-    Route("/cache", pages.cache),
+    Route("/cache", cache_page.cache),
+    Route("/log", action_log.page),
     Route("/actions/{action}", perform, methods=["POST"]),
 )
 
@@ -81,6 +82,7 @@ def create_app(
     )
     app.state.monitor = Monitor(client)
     app.state.actions = actions
+    app.state.site = None
     return app
 
 

@@ -7,16 +7,18 @@ from dataclasses import dataclass
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import RedirectResponse, Response
+from starlette.responses import Response
 from starlette.routing import Match
 from starlette.types import Message, Scope
 
 from fencepost._core.port import run_sync
 from fencepost.client import Client
-from fencepost.dashboard import pages
+from fencepost.dashboard import action_log, actions, pages
 from fencepost.dashboard.access import RESPONSE_HEADERS
 from fencepost.dashboard.app import ASSETS, ROUTES
 from fencepost.dashboard.monitor import Monitor
+from fencepost.dashboard.notices import ACTIONS
+from fencepost.dashboard.site import Site
 from fencepost.errors import FencepostError
 
 
@@ -49,16 +51,12 @@ class Visit:
 
     Attributes:
         actions: Whether the user may change anything.
-        user: The name with which actions are logged.
-        admin_url: The link back to the site.
-        csrf_input: The HTML that each form needs to pass the site's CSRF protection.
+        site: What the framework adds to the pages.
     """
 
     monitor: BlockingMonitor
     actions: bool
-    user: str
-    admin_url: str
-    csrf_input: str
+    site: Site
 
     @property
     def state(self) -> Visit:
@@ -73,22 +71,35 @@ class Visit:
 
         request = Request({**scope, "type": "http", "app": self}, receive)
         try:
-            response = _route(request)
+            response = self._route(request, body)
         except (HTTPException, FencepostError) as error:
             response = pages.problem(request, error)
         response.headers.update(RESPONSE_HEADERS)
         return response
 
-
-def _route(request: Request) -> Response:
-    if asset := ASSETS.get(request["path"].removeprefix(f"{request['root_path']}/static/")):
-        return Response(asset.read_bytes(), media_type=mimetypes.guess_file_type(asset)[0])
-    for route in ROUTES:
-        match, found = route.matches(request.scope)
-        if match is Match.FULL:
+    def _route(self, request: Request, body: bytes) -> Response:
+        if asset := ASSETS.get(request["path"].removeprefix(f"{request['root_path']}/static/")):
+            return Response(asset.read_bytes(), media_type=mimetypes.guess_file_type(asset)[0])
+        for route in ROUTES:
+            match, found = route.matches(request.scope)
+            if match is Match.NONE:
+                continue
             request.scope.update(found)
+            action = request.path_params.get("action", "")
+            if match is Match.PARTIAL:  # A sign-in page returns to an action with GET.
+                return actions.not_done(request, action)
+            if action in ACTIONS and self.actions:
+                return self._perform(request, action, body)
             response: Response = run_sync(route.endpoint(request))
             return response
-        if match is Match.PARTIAL:  # A sign-in page returns to an action with GET.
-            return RedirectResponse(pages.url(request, "/"), 303)
-    raise HTTPException(404)
+        raise HTTPException(404)
+
+    def _perform(self, request: Request, action: str, body: bytes) -> Response:
+        log_result = run_sync(action_log.begin(request, self.site, action, body))
+        try:
+            response = run_sync(actions.perform(request))
+        except (HTTPException, FencepostError) as error:
+            log_result(pages.describe_error(error)[1])
+            raise
+        log_result(action_log.result_of(response))
+        return response

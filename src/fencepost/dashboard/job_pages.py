@@ -15,13 +15,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost._core import validate
-from fencepost.dashboard import pages, reviewed_jobs
+from fencepost.dashboard import outbox, pages, reviewed_jobs
 from fencepost.dashboard.monitor import Monitor
 from fencepost.dashboard.pages import PAGE_SIZE, count_pages, render, requested_queue
+from fencepost.dashboard.site import site_of
 from fencepost.errors import Refused
-from fencepost.jobs import history, inspect
+from fencepost.jobs import JobStatus, history, inspect
 from fencepost.jobs.inspect import FoundJob, HistoryEntry
-from fencepost.jobs.listing import closest_tasks
+from fencepost.jobs.listing import closest_tasks, declared_tasks, is_suggested, rank_tasks
 from fencepost.jobs.scripts import SNOOZED
 from fencepost.jobs.search import Cursor, Progress, Search
 from fencepost.jobs.selection import Selection, format_arguments, own_call
@@ -51,6 +52,7 @@ class Listing:
         count_stopped_at: Number of jobs or events after which that count stopped early, or 0.
         since: Unix time of the history's oldest event on the last page of attempts, or 0.
         other_tasks: The closest names, if the search names a task that the queue does not know.
+        more_in_outbox: Whether the outbox may have further matches, which its own tab lists.
     """
 
     jobs: list[FoundJob] = field(default_factory=list)
@@ -63,6 +65,7 @@ class Listing:
     count_stopped_at: int = 0
     since: float = 0.0
     other_tasks: list[str] = field(default_factory=list)
+    more_in_outbox: bool = False
 
 
 async def queue(request: Request) -> Response:
@@ -71,11 +74,21 @@ async def queue(request: Request) -> Response:
     report = await requested_queue(request)
     page = pages.requested_page(request)
     filters = requested_filters(request)
-    tab = request.query_params.get("state", "unfinished" if filters else _first_tab(report))
-    validate.choice("state", tab, [*_TABS, "finished"])
+    backlog = await outbox.read_backlog(request, [report], only=report.queue)
+    waiting = backlog.of(report.queue)
+    first_tab = "unfinished" if filters else _first_tab(report, waiting)
+    tab = request.query_params.get("state", first_tab)
+    validate.choice("state", tab, [*_TABS, "finished", outbox.STATE])
     counting = request.query_params.get("count") == "1"
     search = _requested_search(request, report, _TABS.get(tab, []), tab == "retrying")
-    if tab == "finished":
+    # Jobs move from the outbox to the queue, so reading in that order misses none.
+    undelivered = outbox.Matches([], 0, None)
+    if tab == outbox.STATE or (tab == "unfinished" and search.after is None):
+        after = _row_number(search.after)
+        undelivered = outbox.search(request, report.queue, search.selection, PAGE_SIZE, after)
+    if tab == outbox.STATE:
+        listing = _list_outbox(undelivered)
+    elif tab == "finished":
         listing = await monitor.run(_list_attempts, search, page, counting)
     else:
         if filters or tab not in inspect.STATES:
@@ -85,10 +98,10 @@ async def queue(request: Request) -> Response:
         if counting and listing.tasks is None:
             listing.tasks, progress = await monitor.run(replace(search, after=None).count)
             listing.count_stopped_at = progress.examined if progress.cursor else 0
+        _add_undelivered(listing, undelivered)
+    suggestions = await _suggestions(request, search, listing)
     if "task" in filters and not (listing.jobs or listing.attempts or listing.stopped_at):
-        listing.other_tasks = await monitor.run(
-            closest_tasks, search.io, search.queue, filters["task"], MAX_EXAMINED
-        )
+        listing.other_tasks = await _other_tasks(request, search, filters["task"], suggestions)
     client = monitor.client
     causes = await monitor.run(read_causes, client, report) if report.retrying else []
     error = await monitor.run(read_current_error, client, report) if report.retrying else None
@@ -96,6 +109,8 @@ async def queue(request: Request) -> Response:
         request,
         "queue.html",
         queue=report,
+        backlog=backlog,
+        suggestions=sorted(suggestions),
         unrunnable=unrunnable(causes, error),
         last_error=error,
         state=tab,
@@ -105,12 +120,56 @@ async def queue(request: Request) -> Response:
         bulk_actions=_bulk_actions(listing, report, search),
         view=pages.requested_view(request) | filters | {"state": tab, "page": listing.page},
         continued=search.after is not None,
-        bulk_notice=reviewed_jobs.notice(request),
+        bulk_notice=reviewed_jobs.notice(request.query_params),
     )
 
 
-def _first_tab(report: QueueReport) -> str:
+async def _suggestions(request: Request, search: Search, listing: Listing) -> set[str]:
+    """Return the tasks that the search form offers. This reads no further job."""
+    names = await request.app.state.monitor.run(declared_tasks, search.io, search.queue)
+    names.update(own_call(job.body).task for job in listing.jobs)
+    names.update(listing.tasks or ())
+    if site := site_of(request):
+        names.update(site.tasks)
+    return set(filter(is_suggested, names))
+
+
+async def _other_tasks(request: Request, search: Search, task: str, known: set[str]) -> list[str]:
+    """Return the closest names, unless the queue or the site knows this one."""
+    if task in known:
+        return []
+    monitor: Monitor = request.app.state.monitor
+    closest = await monitor.run(closest_tasks, search.io, search.queue, task, MAX_EXAMINED)
+    containing = {name for name in known if task.casefold() in name.casefold()}
+    return rank_tasks(task, {*closest, *containing})
+
+
+def _list_outbox(undelivered: outbox.Matches) -> Listing:
+    listing = Listing(undelivered.jobs, tasks=Counter())
+    if undelivered.after is not None:
+        listing.next = _continuation(Progress(0, Cursor(0, undelivered.after, "-")))
+        listing.stopped_at = undelivered.examined if len(undelivered.jobs) < PAGE_SIZE else 0
+    return listing
+
+
+def _row_number(cursor: Cursor | None) -> int:
+    return int(min(max(cursor.score, 0), 2**62)) if cursor else 0
+
+
+def _add_undelivered(listing: Listing, undelivered: outbox.Matches) -> None:
+    """Put the outbox's matches first, except those that have reached the queue meanwhile."""
+    delivered = {job.summary.id for job in listing.jobs}
+    jobs = [job for job in undelivered.jobs if job.summary.id not in delivered]
+    listing.jobs[:0] = jobs
+    listing.more_in_outbox = undelivered.after is not None
+    if listing.tasks is not None:
+        listing.tasks.update(own_call(job.body).task for job in jobs)
+
+
+def _first_tab(report: QueueReport, waiting: outbox.Waiting) -> str:
     """Return the most urgent tab that has jobs."""
+    if waiting.is_stuck and not report.dead:
+        return outbox.STATE
     states = ["dead", "ready", "retrying", "running", "due"]
     if report.due - report.retrying > _MAX_SKIPPED:
         states.remove("retrying")
@@ -181,12 +240,33 @@ async def job(request: Request) -> Response:
     name = request.query_params.get("name", "")
     id = request.query_params.get("id", "")
     context = queue_context(monitor.client, name)
+    undelivered = outbox.find(request, name, id)  # A relay moves it from there to the queue.
     report = await monitor.run(read_job, monitor.client.port, context, id, MAX_EXAMINED)
+    if undelivered and report.call is None:
+        status = JobStatus(outbox.STATE, undelivered.summary.at)
+        report = replace(report, status=status, call=own_call(undelivered.body))
     if not (report.known or report.events.stopped):
-        await requested_queue(request)  # The name of the queue may be the mistake.
-        raise HTTPException(404, f"There is no job {id!r} in queue {name!r}. It may have finished.")
+        return await _job_left(request, name, id)
     arguments = format_arguments(report.call) if report.call else []
     return render(request, "job.html", name=name, job=report, arguments=arguments)
+
+
+async def _job_left(request: Request, name: str, id: str) -> Response:
+    """Say that a job is gone. That is no error if a list has linked it, as after Back."""
+    monitor: Monitor = request.app.state.monitor
+    was_listed = "state" in request.query_params
+    if not was_listed:
+        await requested_queue(request)  # The name of the queue may be the mistake.
+    context = queue_context(monitor.client, name)
+    return render(
+        request,
+        "job_left.html",
+        200 if was_listed else 404,
+        name=name,
+        id=id,
+        was_listed=was_listed,
+        has_queue=await monitor.run(inspect.exists, monitor.client.port, context),
+    )
 
 
 async def review(request: Request) -> Response:

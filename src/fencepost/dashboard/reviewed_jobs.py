@@ -6,7 +6,7 @@ and any process of the dashboard can serve it.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import parse_qs, quote, unquote
 
@@ -65,9 +65,8 @@ async def form_field(request: Request, name: str) -> str:
     return parse_qs(body.decode(errors="replace")).get(name, [""])[0]
 
 
-def notice(request: Request) -> str:
+def notice(query: Mapping[str, str]) -> str:
     """Describe the result of a bulk action. Its redirect carries only numbers, and no text."""
-    query = request.query_params
     names = [name for name in _RESULTS if _COUNT.fullmatch(query.get(name, ""))]
     text = " ".join(_RESULTS[name].format(int(query[name])) for name in names)
     return f"{text} {_MAYBE_REPEATED}" if names == ["skipped"] else text

@@ -72,6 +72,11 @@ class KeyReport:
         """Whether no value is stored under the key."""
         return self.state == "gone" and self.size is None and not self.unsaved
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the key has a value, or a load or a write in progress."""
+        return bool(not self.is_missing or self.lease_left or self.writers)
+
 
 async def cache_context(
     client: ClientContext, name: str, remember: float = DEFAULT_REMEMBER
@@ -197,11 +202,13 @@ class SimilarKeys:
     """The best ``matches`` of each text.
 
     The search is ``complete`` if it saw every key, and ``is_empty`` if the cache has no entry at all.
+    ``has_entries`` is whether it met one. After an incomplete search, both can be false.
     """
 
     matches: dict[str, list[str]]
     complete: bool
     is_empty: bool = False
+    has_entries: bool = False
 
 
 async def find_similar(client: ClientContext, name: str, texts: Sequence[str]) -> SimilarKeys:
@@ -213,7 +220,7 @@ async def find_similar(client: ClientContext, name: str, texts: Sequence[str]) -
     except FencepostError:
         return SimilarKeys({}, complete=False)
     matches = {text: _best_matches(keys, text) for text in texts[:_MAX_TEXTS]}
-    return SimilarKeys(matches, complete, is_empty=complete and not keys)
+    return SimilarKeys(matches, complete, is_empty=complete and not keys, has_entries=bool(keys))
 
 
 async def meant_name(client: ClientContext, name: str) -> str:
@@ -230,9 +237,7 @@ async def meant_key(client: ClientContext, name: str, key: str) -> str:
     plain = key.strip().removeprefix(f"cache:{escape(name)}:")
     if key == plain:
         return key
-    report = await explain(client, name, key)
-    in_use = not report.is_missing or report.lease_left or report.writers
-    return key if in_use else plain or key
+    return key if (await explain(client, name, key)).is_in_use else plain or key
 
 
 async def _scan(io: Port, prefix: str) -> tuple[set[str], bool]:

@@ -7,6 +7,8 @@ const tables = () => [...live.querySelectorAll(".scroll")];
 const destination = (control) => control.href ?? control.form?.action;
 const fields = () => [...document.querySelectorAll(".lookup label input")];
 const DRAFT = "fencepost-draft";
+const FORBIDDEN = 403;
+const ACCESS_CHECK_MS = 5000;
 let focused;
 let scrollPositions = [];
 
@@ -20,8 +22,9 @@ document.addEventListener("htmx:afterRequest", (event) => {
 
 document.addEventListener("htmx:beforeSwap", (event) => {
   const { xhr, pathInfo } = event.detail;
-  if (new URL(xhr.responseURL).pathname !== new URL(pathInfo.requestPath, location).pathname) {
-    // The session has ended, and the reply is a sign-in page.
+  const isSignIn = new URL(xhr.responseURL).pathname !== new URL(pathInfo.requestPath, location).pathname;
+  if (isSignIn || xhr.status === FORBIDDEN) {
+    // The session has ended, or the permission has been withdrawn.
     event.detail.shouldSwap = false;
     location.reload();
   }
@@ -40,6 +43,15 @@ document.addEventListener("htmx:afterSwap", () => {
   if (live.querySelector("[data-retrying='0']")) document.getElementById("latest-error")?.remove();
 });
 
+// A page that is not refreshed must also stop showing its job to someone who has lost access.
+if (!live && document.body.dataset.accessCheck) {
+  setInterval(async () => {
+    if (document.hidden) return;
+    const response = await fetch(document.body.dataset.accessCheck, { redirect: "manual" }).catch(() => null);
+    if (response?.type === "opaqueredirect" || response?.status === FORBIDDEN) location.reload();
+  }, ACCESS_CHECK_MS);
+}
+
 document.addEventListener("submit", (event) => {
   const form = event.target;
   if (form.dataset.confirm && !confirm(form.dataset.confirm)) {
@@ -57,8 +69,9 @@ const draft = new Map(JSON.parse(sessionStorage.getItem(DRAFT)));
 for (const field of fields()) field.value = draft.get(field.name) ?? field.value;
 sessionStorage.removeItem(DRAFT);
 
-// The Back button can restore a page with its disabled button.
-addEventListener("pageshow", () => {
+// The Back button can restore a page with its disabled button, and with a job that has left.
+addEventListener("pageshow", (event) => {
+  if (event.persisted && document.body.dataset.accessCheck) location.reload();
   for (const button of document.querySelectorAll("button:disabled")) button.disabled = false;
 });
 

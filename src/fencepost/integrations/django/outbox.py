@@ -30,10 +30,8 @@ def add(message: Message) -> None:
         return
     connection = _connection()
     dialect = dialect_for(connection.vendor)
-    compiled: Any = insert_statement(message, dialect).inline().compile(dialect=dialect)
-    params = compiled.params
     with connection.cursor() as cursor:
-        cursor.execute(compiled.string, [params[name] for name in compiled.positiontup])
+        cursor.execute(*_compile(insert_statement(message, dialect).inline(), dialect))
 
 
 def relay() -> Relay:
@@ -55,6 +53,20 @@ def stored_job(job_id: str) -> bytes | None:
         )
         row = cursor.fetchone()
     return None if row is None else bytes(row[0])
+
+
+def fetch(query: Any) -> list[Any]:
+    """Run a SQLAlchemy query on Django's connection to the outbox, and return its rows."""
+    connection = _connection()
+    with connection.cursor() as cursor:
+        cursor.execute(*_compile(query, dialect_for(connection.vendor)))
+        return list(cursor.fetchall())
+
+
+def _compile(statement: Any, dialect: Any) -> tuple[str, list[Any]]:
+    compiled = statement.compile(dialect=dialect)
+    params = compiled.params
+    return compiled.string, [params[name] for name in compiled.positiontup]
 
 
 def _connection() -> Any:

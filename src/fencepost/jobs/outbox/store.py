@@ -38,6 +38,25 @@ _ROWS = sa.select(
     *[column for column in outbox.c if column.name != "task"],
     (NowMs() - outbox.c.at_ms).label("age_ms"),
 ).order_by(outbox.c.number)
+_ROUTE: Final = (outbox.c.namespace, outbox.c.queue, outbox.c.destination)
+UNDELIVERED_GROUPS: Final = (
+    sa.select(*_ROUTE, sa.func.count(), sa.func.max(NowMs() - outbox.c.at_ms))
+    .where(~IS_DELIVERED)
+    .group_by(*_ROUTE)
+)
+"""Selects each route with the number of its undelivered rows, and the age of the oldest in ms."""
+
+
+def undelivered_jobs(namespace: str, queue: str, after: int, id: str | None) -> sa.Select[Any]:
+    """Select the number, id, insert time and record of a queue's rows beyond the number ``after``."""
+    columns = outbox.c
+    query = sa.select(columns.number, columns.id, columns.at_ms, columns.record).where(
+        columns.namespace == namespace,
+        columns.queue == queue,
+        columns.number > after,
+        ~IS_DELIVERED,
+    )
+    return (query if id is None else query.where(columns.id == id)).order_by(columns.number)
 
 
 def take(connection: sa.Connection, namespace: str, queue: str) -> list[Row]:

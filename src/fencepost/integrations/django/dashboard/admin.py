@@ -3,16 +3,23 @@
 import functools
 from typing import Any, Final
 
+from django.conf import settings
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
+from django.db import connections, transaction
 from django.http import HttpResponse
 from django.template.backends.utils import csrf_input
 from django.urls import path, reverse, reverse_lazy
+from django.utils import timezone
 
 from fencepost.dashboard.blocking import BlockingMonitor, Visit
-from fencepost.integrations.django.clients import get_client
+from fencepost.dashboard.site import Site
+from fencepost.integrations.django.clients import get_client, project_settings
 from fencepost.integrations.django.dashboard.models import Dashboard
+from fencepost.integrations.django.dashboard.stores import AdminLog, OutboxTable
+from fencepost.integrations.django.mail.options import queued_mailers
 from fencepost.integrations.django.tenants import in_tenant_schema
+from fencepost.jobs.encoding.record import MAIL_TASK
 
 __all__ = ["Dashboard", "DashboardAdmin"]
 
@@ -27,6 +34,10 @@ class DashboardAdmin(admin.ModelAdmin):
         """Return the dashboard's pages instead of those of a model."""
         # The admin's wrapper checks the sign-in and the CSRF token.
         view = self.admin_site.admin_view(self._respond)
+        # On SQLite, a request's transaction would block the flusher for which an action waits. And
+        # the entry in the log must outlast a request that fails.
+        for alias in connections:
+            view = transaction.non_atomic_requests(using=alias)(view)
         # LoginRequiredMiddleware reads this attribute.
         view.login_url = reverse_lazy(f"{self.admin_site.name}:login")
         return [
@@ -49,13 +60,17 @@ class DashboardAdmin(admin.ModelAdmin):
             )
         if not self.has_view_or_change_permission(request):
             raise PermissionDenied
-        visit = Visit(
-            _monitor(get_client()),
-            actions=self.has_change_permission(request),
+        site = Site(
             user=request.user.get_username(),
             admin_url=reverse(f"{self.admin_site.name}:index"),
             csrf_input=csrf_input(request),
+            zone=timezone.get_current_timezone() if settings.TIME_ZONE else None,
+            log=AdminLog(request.user),
+            outbox=OutboxTable() if project_settings().get("OUTBOX") else None,
+            tasks=[MAIL_TASK] if queued_mailers() else [],
+            cache_aliases=list(settings.CACHES),
         )
+        visit = Visit(_monitor(get_client()), self.has_change_permission(request), site)
         scope = {
             "method": request.method,
             "root_path": request.path.removesuffix(f"/{page}"),
