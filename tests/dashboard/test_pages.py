@@ -132,7 +132,8 @@ async def test_hot_key_is_found_with_its_badge(visit, client):
 
 
 async def test_partial_scan_does_not_take_an_unknown_name_for_a_cache(http, client, monkeypatch):
-    monkeypatch.setattr("fencepost.operations.cache._MAX_SCANS", 0)
+    monkeypatch.setattr("fencepost.operations.cache._MAX_SCANS", 1)
+    client.command("MSET", *range(6000))
     page = (await http.get("/cache?name=default&key=menu")).text
     assert ("part of the server" in page, "covers only native caches" in page) == (True, True)
     assert ("No entry is stored" in page, "/actions/" in page) == (False, False)

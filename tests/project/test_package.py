@@ -56,6 +56,7 @@ apps = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")]
 django.conf.settings.configure(
     INSTALLED_APPS=[*apps, *(f"fencepost.integrations.django.{name}" for name in ("dashboard", "schedules"))],
     TASKS={"default": {"BACKEND": "fencepost.integrations.django.tasks.FencepostBackend"}},
+    FENCEPOST={"LOCATION": "unix:///missing"},
 )
 django.setup()
 names = [found.name for found in pkgutil.walk_packages(fencepost.__path__, "fencepost.")]

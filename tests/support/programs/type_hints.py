@@ -13,7 +13,10 @@ from django.conf import settings
 import fencepost
 
 settings.configure(
-    INSTALLED_APPS=["fencepost.integrations.django"],
+    INSTALLED_APPS=[
+        *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")),
+        *(f"fencepost.integrations.django{app}" for app in ("", ".dashboard", ".schedules")),
+    ],
     TASKS={"default": {"BACKEND": "fencepost.integrations.django.tasks.FencepostBackend"}},
     FENCEPOST={"LOCATION": sys.argv[1]},
 )
@@ -40,7 +43,7 @@ def parts(value):
 
 checked = 0
 for found in pkgutil.walk_packages(fencepost.__path__, "fencepost."):
-    if found.name.endswith((".__main__", ".dashboard.admin", ".peers.worker")):
+    if found.name.endswith((".__main__", ".peers.worker")):
         continue
     module = importlib.import_module(found.name)
     for name in [*vars(module)]:

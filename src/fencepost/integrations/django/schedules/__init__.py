@@ -2,5 +2,5 @@
 
 ``models`` has the one model, and ``timing`` computes its run times. ``site_tasks`` finds the tasks
 that a row may name. ``tasks`` looks for due rows every minute, and ``runs`` sends their tasks.
-``admin`` and ``forms`` edit the rows.
+``admin`` and ``forms`` edit the rows. Django also loads ``apps`` and ``migrations``.
 """
