@@ -21,6 +21,7 @@ from fencepost.dashboard.pages import PAGE_SIZE
 from fencepost.integrations.django import get_client
 from fencepost.integrations.django.likes import cache_of, get_likes
 from fencepost.integrations.django.outbox import relay
+from fencepost.integrations.django.tasks import chain, step
 from fencepost.integrations.django.tasks.framework import task_backends
 from fencepost.jobs.encoding.record import MAIL_TASK
 from fencepost.likes.protocol import remote_replay
@@ -159,6 +160,13 @@ def test_other_namespaces_rows_stay_hidden_and_a_missing_table_hides_no_job(http
     connection.cursor().execute("DROP TABLE fencepost_outbox")
     page = text(http.get(f"{QUEUE}&match=ours"))
     assert ("Cannot read the outbox" in page, "echo('ours')" in page) == (True, True)
+
+
+@on_sqlite
+def test_chain_in_the_outbox_is_listed(http):
+    with transaction.atomic():
+        chain.enqueue(step(echo, 1), step(echo, 2))
+    assert "In the outbox" in text(http.get(link(http.get(QUEUE), "/job")))
 
 
 # -- Actions

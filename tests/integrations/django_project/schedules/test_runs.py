@@ -273,7 +273,7 @@ def test_invalid_rows_are_logged_once_and_stop_no_other(app, caplog):
 @on_sqlite
 def test_other_backend_schedules_nothing(app, configure):
     configure(TASKS=IMMEDIATE)
-    assert (home_queue(), app.run_due(app.add().next_run)) == ({}, 0)
+    assert (app.runs.scheduler_queue(), app.run_due(app.add().next_run)) == (None, 0)
     assert "FencepostBackend" in app.rows.get().error
 
 

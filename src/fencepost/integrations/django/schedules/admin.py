@@ -16,7 +16,6 @@ from fencepost.errors import FencepostError, OutcomeUnknown
 from fencepost.integrations.django.schedules import runs, timing
 from fencepost.integrations.django.schedules.forms import CALL_FIELDS, ScheduleForm
 from fencepost.integrations.django.schedules.models import Schedule
-from fencepost.integrations.django.tasks.backend import home_queue
 from fencepost.integrations.django.tasks.framework import exceptions
 from fencepost.integrations.django.tenants import in_tenant_schema
 from fencepost.operations.text import duration
@@ -210,7 +209,7 @@ def _lateness(row: Schedule) -> str:
     late = now - (row.due_at or now)
     if row.error or late < _OVERDUE:
         return ""
-    if not (home := home_queue()):
+    if not (home := runs.scheduler_queue()):
         return "It does not run, because TASKS has no FencepostBackend."
     return (
         f"A run has been due for {duration(late.total_seconds())}. Check that a worker serves the "

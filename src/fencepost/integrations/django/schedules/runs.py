@@ -12,7 +12,8 @@ from fencepost._core.text import printable
 from fencepost.errors import Refused
 from fencepost.integrations.django.schedules.models import Schedule
 from fencepost.integrations.django.schedules.timing import to_column
-from fencepost.integrations.django.tasks.backend import FencepostBackend
+from fencepost.integrations.django.tasks.backend import FencepostBackend, home_queue
+from fencepost.integrations.django.tasks.framework import task_backends
 
 _REMEMBER_ID: Final = 60.0  # A remembered id lets the client resend a job after a lost reply.
 _MAX_ERROR_LENGTH: Final = 2000
@@ -21,6 +22,12 @@ _MAX_ERROR_LENGTH: Final = 2000
 def all_rows() -> Any:
     """Return the rows of the primary database. A replica could still show one as due."""
     return Schedule.objects.using(router.db_for_write(Schedule))
+
+
+def scheduler_queue() -> dict[str, str] | None:
+    """Return the backend and the queue in which rows are checked, or None if no backend can do it."""
+    home = home_queue()
+    return home if isinstance(task_backends[home["backend"]], FencepostBackend) else None
 
 
 def send(row: Schedule, id: str, now: datetime, remember: float) -> bool:

@@ -21,7 +21,6 @@ from fencepost.integrations.django.schedules import runs
 from fencepost.integrations.django.schedules.models import PLAN, Schedule
 from fencepost.integrations.django.schedules.timing import from_column
 from fencepost.integrations.django.tasks import cron, framework, task_options
-from fencepost.integrations.django.tasks.backend import home_queue
 from fencepost.jobs.cron.schedule import ID_TTL
 from fencepost.jobs.options import SCHEDULE_RETRIES
 from fencepost.jobs.protocol import server_time_ms
@@ -108,7 +107,7 @@ def start_due_schedules() -> None:
     run_due(datetime.fromtimestamp(run_sync(server_time_ms(get_client().port)) / 1000, UTC))
 
 
-if _home := home_queue():  # Other task backends schedule nothing.
+if _home := runs.scheduler_queue():  # Other task backends schedule nothing.
     _task = framework.base.task(priority=100, **_home)(start_due_schedules)
     # With retries, the next run replaces one that has failed, which therefore leaves no dead job.
     _task = task_options(retries=SCHEDULE_RETRIES, result_ttl=0)(_task)

@@ -9,25 +9,12 @@ from typing import Any
 from django.utils.module_loading import import_string
 
 from fencepost.integrations.django.tasks import framework
-from fencepost.integrations.django.tasks.backend import FencepostBackend
+from fencepost.integrations.django.tasks.backend import home_queue
 from fencepost.jobs import JobFailed
 from fencepost.jobs.encoding.chain import with_value
 
 
-def home(alias: str | None = None) -> dict[str, str]:
-    """Return the backend and the queue in which a chain waits. Each is "default" if it can be."""
-    backends = framework.task_backends
-    if alias is None:
-        aliases = sorted(backends, key=lambda each: each != "default")
-        own = (each for each in aliases if isinstance(backends[each], FencepostBackend))
-        alias = next(own, aliases[0])
-    queues = backends[alias].queues
-    is_default = not queues or "default" in queues
-    queue = "default" if is_default else next(iter(backends.settings[alias]["QUEUES"]))
-    return {"backend": alias, "queue_name": queue}
-
-
-@framework.base.task(**home())  # type: ignore[untyped-decorator]
+@framework.base.task(**home_queue())  # type: ignore[untyped-decorator]
 def run_chain(stages: Sequence[Any] = (), on_failure: dict[str, Any] | None = None) -> Any:
     """Run a chain under ``ImmediateBackend``. A worker of fencepost never calls this."""
     previous: Any = []

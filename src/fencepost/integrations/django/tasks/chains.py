@@ -16,7 +16,7 @@ from fencepost._core.text import brief
 from fencepost._core.validate import Key
 from fencepost.errors import Refused
 from fencepost.integrations.django.tasks import framework
-from fencepost.integrations.django.tasks.backend import FencepostBackend, priority_level
+from fencepost.integrations.django.tasks.backend import FencepostBackend, home_queue, priority_level
 from fencepost.integrations.django.tasks.options import declared
 from fencepost.integrations.django.tasks.records import TaskCall, encode_arguments
 from fencepost.integrations.django.tasks.runner import check_arguments
@@ -24,7 +24,7 @@ from fencepost.integrations.django.translation import translating
 from fencepost.jobs import Message, TaskOptions
 from fencepost.jobs.chains import task as native
 from fencepost.jobs.encoding.chain import MISPLACED_PREVIOUS, previous_positions, with_value
-lazy from fencepost.integrations.django.tasks.chain_task import home, run_chain
+lazy from fencepost.integrations.django.tasks.chain_task import run_chain
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +155,7 @@ class Chain:
         alias = self._changes.get("backend")
         if alias is None and kinds and kinds[0] is not FencepostBackend:
             alias = next(iter(aliases))
-        options: dict[str, Any] = home(alias)
+        options: dict[str, Any] = home_queue(alias)
         kind = _kind(options["backend"])
         if any(each is not kind for each in kinds):
             raise Refused(f"all steps of this chain need a {kind.__name__}, as the chain has")
