@@ -118,6 +118,7 @@ Cursor = ScheduleCursor | int | None
 ID_MAX = 2**63 - 1
 TIME_LIMIT = datetime(2200, 1, 1, tzinfo=UTC)
 END_TOO_EARLY = "must be after the start"
+TIMES: Final = ("starts_at", "ends_at")
 _OPTIONAL = {"description": descriptions, "ends_at": ends}
 """The fields that have a table of their own, in which an empty value has no row."""
 _COLUMNS = [column for column in activities.c if column.name not in ("like_count", "remind_at")]
@@ -307,7 +308,7 @@ class Activities:
         """Update an activity and return the result, or None if it does not exist.
 
         A new start or place gives a notice to each user with a seat or reminder. A start without
-        ``ends_at`` moves the end equally. ``shown`` is as in ``edits.merge``.
+        ``ends_at`` moves the end equally. ``shown`` is as in ``merge``.
 
         Raises:
             Problem: The capacity is below the reserved seats, or the end is invalid (422).
@@ -373,11 +374,17 @@ class Activities:
 
 
 class EditConflict(Exception):
-    """Two people changed the same fields differently. ``stored`` has the other person's values."""
+    """Two people changed the same fields differently.
 
-    def __init__(self, stored: Mapping[str, Any]) -> None:
+    Args:
+        stored: The other person's values of those fields.
+        unedited: The current values of the fields that the form's user has not edited.
+    """
+
+    def __init__(self, stored: Mapping[str, Any], unedited: Mapping[str, Any]) -> None:
         super().__init__(f"somebody else has changed {', '.join(stored)}")
         self.stored = stored
+        self.unedited = unedited
 
 
 def digest(value: object) -> str:
@@ -389,7 +396,7 @@ def digest(value: object) -> str:
 def merge(
     submitted: Mapping[str, Any], shown: Mapping[str, str], stored: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the fields that the form's user has edited.
+    """Return the fields that the form's user has edited. The start and the end count as one.
 
     Args:
         submitted: The values of the form.
@@ -400,11 +407,13 @@ def merge(
         EditConflict: An edit would replace a value that the user has not seen.
     """
     edited = {name: value for name, value in submitted.items() if digest(value) != shown.get(name)}
+    if not edited.keys().isdisjoint(TIMES):
+        edited |= {name: submitted[name] for name in TIMES if name in submitted}
     unseen = {
         name: stored[name]
         for name, value in edited.items()
         if name in shown and digest(stored[name]) not in (shown[name], digest(value))
     }
     if unseen:
-        raise EditConflict(unseen)
+        raise EditConflict(unseen, {name: stored[name] for name in submitted if name not in edited})
     return edited

@@ -24,7 +24,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from fencepost.campus.api.monitoring import hot_report
-from fencepost.campus.domain.activities import Activity, EditConflict, ScheduleCursor, digest
+from fencepost.campus.domain.activities import TIMES, Activity, EditConflict, ScheduleCursor, digest
 from fencepost.campus.domain.bookings import Member, optional
 from fencepost.campus.problems import KINDS, Problem, invalid, to_problem
 from fencepost.campus.service import Card, Page
@@ -35,7 +35,6 @@ from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import LikeStatus
 
 _CONFLICT: Final = "this has meanwhile been changed to “{}”. Save again to replace it with yours"
-_TIMES: Final = ("starts_at", "ends_at")
 _PUBLIC_PAGE: Final = re.compile(r"/(activities/\d+)?([?#]|$)")
 _INTEGER: Final = re.compile(r"[0-9]{1,18}")
 _TABS_AND_BREAKS: Final = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
@@ -307,7 +306,7 @@ async def edit(request: Request) -> Response:
     position = ListPosition.read(form)
     if visit.name is None:
         return visit.ask_for_name("name-to-edit", position)
-    draft, body = read_activity_form(form) if is_post else ({}, {})
+    draft, body = read_activity_form(_with_moved_end(form)) if is_post else ({}, {})
     shown = {name: form[f"shown_{name}"] for name in forms.FIELDS if f"shown_{name}" in form}
     show_form = partial(
         visit.reply,
@@ -326,7 +325,7 @@ async def edit(request: Request) -> Response:
             return show_form(draft=_form_values(activity))
         visit.campus.sessions.check_csrf(visit.session, form.get("csrf", ""))
         require_existing_times(draft)
-        for name in _TIMES:
+        for name in TIMES:
             if body.get(name) and draft[name] == _form_values(activity)[name]:
                 # Keep the seconds, which the form omits.
                 body[name] = getattr(activity, name).isoformat()
@@ -334,10 +333,13 @@ async def edit(request: Request) -> Response:
     except UnknownItem:
         return show_form(status=404, is_deleted=True)
     except EditConflict as conflict:
-        theirs = _form_values(replace(activity, **conflict.stored))
-        theirs |= {name: theirs[name].replace("T", " ") for name in _TIMES}
+        current = {**conflict.stored, **conflict.unedited}
+        theirs = _form_values(replace(activity, **current))
+        # The form now shows exactly what saving it again will store.
+        draft |= {name: theirs[name] for name in conflict.unedited}
+        shown |= {name: digest(value) for name, value in current.items()}
+        theirs |= {name: theirs[name].replace("T", " ") for name in TIMES}
         errors = {name: _CONFLICT.format(theirs[name]) for name in conflict.stored}
-        shown |= {name: digest(value) for name, value in conflict.stored.items()}
         return show_form(status=409, errors=errors)
     except Problem as problem:
         if not is_post or problem.status >= 500:  # That page offers to send the form again.
@@ -348,9 +350,24 @@ async def edit(request: Request) -> Response:
     return await redirect_to_activity(visit, activity, notice, position)
 
 
+def _with_moved_end(form: Mapping[str, str]) -> Mapping[str, str]:
+    """Move an untouched end with its start, as campus.js does in a browser that runs it."""
+    if form.get("typed_end") or form.get("ends_at") != form.get("shown_end"):
+        return form
+    # A time that is missing or invalid is left to validation.
+    with suppress(KeyError, ValueError, TypeError, OverflowError):
+        start, old_start, old_end = (
+            datetime.fromisoformat(form[name]) for name in ("starts_at", "shown_start", "shown_end")
+        )
+        if start != old_start and old_start < old_end:
+            end = start + (old_end - old_start)
+            return {**form, "ends_at": end.isoformat(timespec="minutes")}
+    return form
+
+
 def require_existing_times(draft: Mapping[str, str]) -> None:
     """Raise a 422 problem if the clocks skip the start or the end in an activity form."""
-    skipped = [name for name in _TIMES if render.is_skipped(draft.get(name, ""))]
+    skipped = [name for name in TIMES if render.is_skipped(draft.get(name, ""))]
     if skipped:
         raise invalid(dict.fromkeys(skipped, forms.SKIPPED_TIME))
 
