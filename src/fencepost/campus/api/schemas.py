@@ -17,6 +17,9 @@ from fencepost.campus.web.forms import CAPACITY_MAX, DAYS_MAX
 
 Id = Annotated[int, Meta(ge=1, le=ID_MAX)]
 Text = Annotated[str, Meta(min_length=1, max_length=TEXT_MAX)]
+QuotedTitle = Annotated[
+    str, Meta(max_length=TEXT_MAX, description="Empty if it was removed, or its author is blocked.")
+]
 Description = Annotated[str, Meta(max_length=DESCRIPTION_MAX)]
 User = Annotated[str, Meta(min_length=1, max_length=USER_MAX)]
 Time = Annotated[datetime, Meta(tz=True)]
@@ -130,14 +133,14 @@ class Reminder(NewReminder):
 
 class Notice(Body):
     activity: Id
-    title: Text
+    title: QuotedTitle
     starts_at: Time
     sent_at: Time
 
 
 class Cancellation(Body):
     activity: Id
-    title: Text
+    title: QuotedTitle
     starts_at: Time
 
 

@@ -98,7 +98,8 @@ async def remind_no_more(request: Request) -> Response:
 async def list_notices(request: Request) -> Response:
     """List the reminders delivered to a user, newest first."""
     rows = await campus_of(request).reservations.notices(path_user(request), page_limit(request))
-    return JsonResponse(schemas.Notices([schemas.Notice(*row) for row in rows]))
+    items = [schemas.Notice(row.activity_id, row.title, row.starts_at, row.sent_at) for row in rows]
+    return JsonResponse(schemas.Notices(items))
 
 
 @api.operation(

@@ -2,10 +2,11 @@
 
 import hashlib
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, delete, or_, select
+from sqlalchemy import Connection, Engine, delete, or_, select, update
 
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.tables import activities, once, reminders, seats
@@ -13,6 +14,9 @@ from fencepost.sql.dialects import insert_if_absent
 from fencepost.sql.transactions import transact
 
 _LIST_LIMIT: Final = 100
+_BLOCKED: Final = "blocked:"
+_POSTED_BY: Final = "by:"
+_SHORT_DIGEST: Final = 16  # A marker has at most 40 characters, and an activity's id up to 19.
 _ADDRESS: Final = re.compile(r"\S@\S")
 
 
@@ -67,7 +71,7 @@ class Authors:
         """Return the names of blocked users by id, and the number of blocks of unknown users."""
 
         def work(connection: Connection) -> tuple[dict[str, str | None], int]:
-            markers = set(connection.scalars(select(once).where(once.c.name.like("blocked:%"))))
+            markers = set(_markers(connection, _BLOCKED))
             names = dict.fromkeys(connection.scalars(select(activities.c.organiser).distinct()))
             names |= {
                 row.user_id: public_name(row.name) for row in connection.execute(select(people))
@@ -98,4 +102,61 @@ def is_blocked(connection: Connection, user: str) -> bool:
 
 def _marker(user: str) -> str:
     """Return a block's name. It has only a digest of the id, because it outlasts an erasure."""
-    return f"blocked:{hashlib.sha256(user.encode()).hexdigest()[:32]}"
+    return _BLOCKED + _digest(user, 32)
+
+
+def _digest(user: str, length: int = _SHORT_DIGEST) -> str:
+    return hashlib.sha256(user.encode()).hexdigest()[:length]
+
+
+def _markers(connection: Connection, prefix: str) -> list[str]:
+    return list(connection.scalars(select(once).where(once.c.name.startswith(prefix))))
+
+
+# -- The authors of deleted activities.
+#
+# The notice of a deletion outlives its activity, and its table has no column for the author. A
+# marker named ``by:ACTIVITY:DIGEST`` therefore stores that. Without an organiser, it has no digest.
+
+
+def record_author(connection: Connection, activity_id: int, user: str | None) -> None:
+    """Store the author of an activity that is being deleted, and drop the markers of ended notices."""
+    authors = _authors_of_deleted(connection)  # Each of these was committed with its notices.
+    with_notice = set(connection.scalars(select(cancellations.c.activity_id).distinct()))
+    for item in authors.keys() - with_notice:
+        connection.execute(delete(once).filter_by(name=_author_marker(item, authors[item])))
+    marker = _author_marker(activity_id, _digest(user) if user else "")
+    insert_if_absent(connection, once, {"name": marker})
+
+
+def deleted_with_blocked_author(connection: Connection, ids: Iterable[int]) -> set[int]:
+    """Return those of the deleted activities whose author is blocked, or may be.
+
+    2.1.0 stores no author. Any blocked user may therefore have posted an activity that it deleted.
+    """
+    blocked = {
+        name.removeprefix(_BLOCKED)[:_SHORT_DIGEST] for name in _markers(connection, _BLOCKED)
+    }
+    if not blocked:
+        return set()
+    authors = _authors_of_deleted(connection)
+    return {item for item in ids if item not in authors or authors[item] in blocked}
+
+
+def erase_deleted_posts(connection: Connection, user: str) -> None:
+    """Remove a user's authorship of deleted activities, and their titles from all notices."""
+    own = _digest(user)
+    for item, digest in _authors_of_deleted(connection).items():
+        if digest == own:
+            connection.execute(update(cancellations).filter_by(activity_id=item).values(title=""))
+            connection.execute(delete(once).filter_by(name=_author_marker(item, digest)))
+
+
+def _author_marker(activity_id: int, digest: str) -> str:
+    return f"{_POSTED_BY}{activity_id}:{digest}"
+
+
+def _authors_of_deleted(connection: Connection) -> dict[int, str]:
+    """Return the digest of each author by activity. There are about as many as recent deletions."""
+    names = (name.split(":") for name in _markers(connection, _POSTED_BY))
+    return {int(item): digest for _, item, digest in names}

@@ -17,7 +17,13 @@ from starlette.concurrency import run_in_threadpool
 
 from fencepost._core.keys import cache_keys, cache_prefix
 from fencepost._core.text import printable
-from fencepost.campus.domain.authors import Authors, is_blocked, public_name
+from fencepost.campus.domain.authors import (
+    Authors,
+    deleted_with_blocked_author,
+    is_blocked,
+    public_name,
+    record_author,
+)
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.catalogue import CACHE_LIMITS
 from fencepost.campus.domain.detail_tables import changes
@@ -42,7 +48,10 @@ _ALL: Final = "all"
 
 @dataclass(frozen=True)
 class Cancellation:
-    """A deleted activity with a user's seat or reminder. ``record_cancellation`` sets the title."""
+    """A deleted activity with a user's seat or reminder.
+
+    The title is empty if ``record_cancellation`` has left it out, and while the author is blocked.
+    """
 
     activity_id: int
     title: str
@@ -72,8 +81,22 @@ def record_cancellation(connection: Connection, activity_id: int, by: str | None
         title = old.title if keeps_title else ""
         notice = {"activity_id": activity_id, "title": title, "starts_at": old.starts_at}
         connection.execute(insert(cancellations), [{**notice, "user_id": user} for user in users])
+        if title:
+            record_author(connection, activity_id, old.organiser)
     expired = cancellations.c.starts_at < now - _KEPT_AFTER_START
     connection.execute(delete(cancellations).where(expired))
+
+
+def _cancellations_of(connection: Connection, user: str, limit: int) -> list[Cancellation]:
+    table = cancellations.c
+    query = select(table.activity_id, table.title, table.starts_at).where(
+        table.user_id == user, table.starts_at >= datetime.now(UTC) - _KEPT_AFTER_START
+    )
+    rows = connection.execute(query.order_by(table.starts_at, table.activity_id).limit(limit)).all()
+    if not rows:
+        return []
+    hidden = deleted_with_blocked_author(connection, (row.activity_id for row in rows))
+    return [Cancellation(item, "" if item in hidden else title, start) for item, title, start in rows]
 
 
 class Bookings:
@@ -121,12 +144,12 @@ class Bookings:
         await asyncio.gather(self.seats_changed(), self.member_changed(user))
 
     async def user_erased(self, user: str) -> None:
-        """Make the board show the free seats, and delete each cache key that names the user.
+        """Make the pages show the free seats and notices, and delete each cache key that names the user.
 
         Raises:
             FencepostError: Some keys may remain.
         """
-        await self.seats_changed()
+        await asyncio.gather(self.seats_changed(), self.members_changed())
         # invalidate() would leave a key that names the user, as each dismissal has done. A load
         # in progress cannot store its result, because its lease is deleted too.
         keys = cache_keys(cache_prefix(self._client.namespace, self._members.name), user)
@@ -195,12 +218,8 @@ class Bookings:
         return transact(self._engine, work, write=False)
 
     def _load_notices(self, user: str, limit: int = _NOTICES_SHOWN) -> list[Cancellation]:
-        table = cancellations.c
-        query = select(table.activity_id, table.title, table.starts_at).where(
-            table.user_id == user, table.starts_at >= datetime.now(UTC) - _KEPT_AFTER_START
-        )
-        rows = self._rows(query.order_by(table.starts_at, table.activity_id).limit(limit))
-        return [Cancellation(*row) for row in rows]
+        work = partial(_cancellations_of, user=user, limit=limit)
+        return transact(self._engine, work, write=False)
 
     def _rows(self, query: Executable) -> list[Any]:
         return transact(

@@ -21,7 +21,7 @@ from fencepost._core.aio import run_to_completion
 from fencepost._core.background import BackgroundTask, FailureLog
 from fencepost.campus.domain import seats
 from fencepost.campus.domain.bookings import Bookings, record_cancellation
-from fencepost.campus.domain.seats import Occupancy, ReminderRule, Seat
+from fencepost.campus.domain.seats import Occupancy, ReminderNotice, ReminderRule, Seat
 from fencepost.campus.logs import log
 from fencepost.campus.problems import Problem
 from fencepost.errors import FencepostError
@@ -175,7 +175,7 @@ class Reservations:
         """Return the user's reminder for an activity, if any."""
         return await self._read(seats.rule_of, activity_id, user)
 
-    async def notices(self, user: str, limit: int) -> list[Any]:
+    async def notices(self, user: str, limit: int) -> list[ReminderNotice]:
         """Return the reminders delivered to a user, newest first."""
         return await self._read(seats.notices_of, user, limit)
 

@@ -18,6 +18,7 @@ from sqlalchemy import Connection, Select, and_, delete, func, insert, or_, sele
 
 from fencepost._core.iterables import batches
 from fencepost._core.keys import unescape
+from fencepost.campus.domain.authors import erase_deleted_posts, is_blocked
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.detail_tables import changes
 from fencepost.campus.domain.end_tables import VALID_END, ends
@@ -64,6 +65,16 @@ class Occupancy:
     @property
     def free(self) -> int:
         return max(self.capacity - self.held - self.taken, 0)
+
+
+@dataclass(frozen=True)
+class ReminderNotice:
+    """A delivered reminder. Its title is empty while the author is blocked."""
+
+    activity_id: int
+    title: str
+    starts_at: datetime
+    sent_at: datetime
 
 
 @dataclass(frozen=True)
@@ -301,16 +312,28 @@ def remind(connection: Connection, activity_id: int) -> tuple[int, datetime | No
     return len(rows), update_next_due(connection, activity_id)
 
 
-def notices_of(connection: Connection, user: str, limit: int) -> list[Any]:
+def notices_of(connection: Connection, user: str, limit: int) -> list[ReminderNotice]:
     """Return the reminders delivered to a user, newest first."""
     query = (
         select(notices.c.activity_id, activities.c.title, notices.c.starts_at, notices.c.sent_at)
+        .add_columns(activities.c.organiser)
         .join(activities, activities.c.id == notices.c.activity_id)
         .where(notices.c.user_id == user)
         .order_by(notices.c.sent_at.desc(), notices.c.activity_id.desc())
         .limit(limit)
     )
-    return list(connection.execute(query))
+    rows = [dict(row) for row in connection.execute(query).mappings()]
+    return [ReminderNotice(**row) for row in _quotable(connection, rows, "title")]
+
+
+def _quotable(connection: Connection, rows: list[dict[str, Any]], *texts: str) -> list[dict[str, Any]]:
+    """Return the rows without their ``organiser``, and with empty ``texts`` if that one is blocked."""
+    organisers = {row["organiser"] for row in rows}
+    blocked = {user for user in organisers if user and is_blocked(connection, user)}
+    for row in rows:
+        if row.pop("organiser") in blocked:
+            row.update(dict.fromkeys(texts, ""))
+    return rows
 
 
 # -- Erasing a user, except for likes.
@@ -320,6 +343,7 @@ def erase_rows(connection: Connection, user: str) -> None:
     """Delete a user's rows, and leave their activities without an organiser."""
     _lock_activities(connection, user)
     connection.execute(update(activities).filter_by(organiser=user).values(organiser=None))
+    erase_deleted_posts(connection, user)
     for table in (seats, reminders, notices, changes, cancellations, people):
         connection.execute(delete(table).filter_by(user_id=user))
 
@@ -368,14 +392,17 @@ def delete_outbox_row(connection: Connection, number: int) -> None:
 
 @dataclass(frozen=True)
 class ChangeNotice:
-    """An activity's current time and place, and those that the user last knew."""
+    """An activity's current time and place, and how they differ from what the user last knew.
+
+    The title and the place are empty while the author is blocked.
+    """
 
     activity_id: int
     change_id: str
     title: str
     place: str
     starts_at: datetime
-    old_place: str
+    has_new_place: bool
     old_starts_at: datetime
 
 
@@ -419,7 +446,7 @@ def changes_of(
     query = (
         select(changes.c.activity_id, changes.c.change_id)
         .add_columns(activities.c.title, activities.c.place, activities.c.starts_at)
-        .add_columns(changes.c.old_place, changes.c.old_starts_at)
+        .add_columns(changes.c.old_place, changes.c.old_starts_at, activities.c.organiser)
         .select_from(changes.join(activities))
         .where(changes.c.activity_id.in_(_reserved_by(user)))  # The changes have no index by user.
         .where(changes.c.user_id == user, _NOTICE_APPLIES)
@@ -427,4 +454,7 @@ def changes_of(
         .order_by(activities.c.starts_at, activities.c.id)
         .limit(limit)
     )
-    return [ChangeNotice(**row) for row in connection.execute(query).mappings()]
+    rows = [dict(row) for row in connection.execute(query).mappings()]
+    for row in rows:  # MySQL would ignore the case of the letters.
+        row["has_new_place"] = row.pop("old_place") != row["place"]
+    return [ChangeNotice(**row) for row in _quotable(connection, rows, "title", "place")]

@@ -113,7 +113,7 @@ notices = sa.Table(
     sa.Index("ix_campus_notices_by_user", "user_id", "sent_at", "activity_id"),
 )
 
-# Markers, such as that the samples have been inserted or that an author is blocked.
+# Markers, such as that the samples have been inserted. ``authors`` describes the others.
 once = sa.Table("campus_once", metadata, sa.Column("name", exact_string(40), primary_key=True))
 
 SCHEMA = migrations.Schema("campus", metadata.sorted_tables, Path(__file__).parent / "revisions")
