@@ -10,7 +10,7 @@ from starlette.types import ASGIApp
 
 from fencepost.campus.api.openapi import OPERATIONS
 from fencepost.campus.api.operations import routes
-from fencepost.campus.pages import board, seats, sign_in
+from fencepost.campus.pages import authors, board, seats, sign_in
 from fencepost.campus.pages.sign_in import shareable
 from fencepost.campus.settings import Settings
 from fencepost.campus.startup import open_campus
@@ -29,8 +29,8 @@ PAGES = [
     Route("/activities/{id}/like", shareable(board.like), methods=["POST"]),
     Route("/activities/{id}/edit", shareable(board.edit), methods=["GET", "POST"]),
     Route("/activities/{id}/delete", shareable(board.delete), methods=["GET", "POST"]),
-    Route("/users", shareable(board.blocks)),
-    Route("/users/{user}", shareable(board.author), methods=["GET", "POST"]),
+    Route("/users", shareable(authors.blocks)),
+    Route("/users/{user}", shareable(authors.author), methods=["GET", "POST"]),
     Route("/hot", shareable(board.hot)),
     Route("/activities/{id}/seat", shareable(seats.seat), methods=["GET", "POST"]),
     Route("/seats", shareable(seats.seats)),

@@ -116,6 +116,10 @@ class Sessions:
         """Return the CSRF token for this session's forms."""
         return self._mac("csrf", session.key)
 
+    def pseudonym(self, user: str) -> str:
+        """Return a short code for a user. Without the secret, nobody can test a guess of the id."""
+        return self._mac("pseudonym", user)[:6].upper()
+
     def check_csrf(self, session: Session, token: str) -> None:
         """Raise a 403 problem unless the CSRF token belongs to the session."""
         if session.fresh or not _equal(token, self.csrf(session)):

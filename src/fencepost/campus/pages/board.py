@@ -16,7 +16,6 @@ from datetime import UTC, datetime
 from functools import cache, partial
 from importlib.util import find_spec
 from typing import Any, Final
-from urllib.parse import quote
 
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.concurrency import run_in_threadpool
@@ -36,6 +35,7 @@ from fencepost.likes import LikeStatus
 
 _CONFLICT: Final = "this has meanwhile been changed to “{}”. Save again to replace it with yours"
 _PUBLIC_PAGE: Final = re.compile(r"/(activities/\d+)?([?#]|$)")
+_ACTIVITY_IN_ADDRESS: Final = re.compile(r"(?:^/activities/|#activity-|#heart-)([0-9]+)")
 _INTEGER: Final = re.compile(r"[0-9]{1,18}")
 _TABS_AND_BREAKS: Final = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
 PAGE_SIZE: Final = 10
@@ -100,11 +100,19 @@ async def render_board(
         feed=feed,
         has_calendar=has_calendar(),
         next_page=next_page,
-        public_page=next_page if _PUBLIC_PAGE.match(next_page) else "/",
+        public_page=_public_page(next_page),
         position=position,
         reason=reason,
         **await _bookings(visit, feed) | reply,
     )
+
+
+def _public_page(next_page: str) -> str:
+    """Return the page that a guest can read instead of ``next_page``."""
+    if _PUBLIC_PAGE.match(next_page):
+        return next_page
+    activity = _ACTIVITY_IN_ADDRESS.search(next_page)
+    return f"/activities/{activity[1]}" if activity else "/"
 
 
 async def home(request: Request) -> Response:
@@ -431,6 +439,20 @@ async def _editable(visit: Visit, activity_id: int) -> Activity:
     return activity
 
 
+async def require_unblocked(visit: Visit) -> None:
+    """Raise a 403 problem if the visitor is blocked.
+
+    Read the form first. Otherwise a client could pass this check, and send its form after a block.
+    """
+    user = visit.verified_name
+    if user is not None and await run_in_threadpool(visit.campus.authors.is_blocked, user):
+        raise Problem(
+            "forbidden",
+            "An administrator has blocked this account from adding and editing activities.",
+            advice=f"To appeal, give an administrator your id: {user}",
+        )
+
+
 # -- The download of an activity's calendar file.
 
 
@@ -454,62 +476,6 @@ async def calendar(request: Request) -> Response:
         headers={"Content-Disposition": f'attachment; filename="activity-{activity.id}.ics"'},
         media_type="text/calendar",
     )
-
-
-# -- The pages on which an administrator sees and blocks authors.
-
-
-def _require_administrator(request: Request) -> Visit:
-    visit = Visit.require(request)
-    # Without a provider, everyone is an administrator and can choose any name.
-    if visit.verified_name is None or not visit.is_admin:
-        raise Problem(
-            "forbidden", "This page is for administrators who sign in with OpenID Connect."
-        )
-    return visit
-
-
-async def blocks(request: Request) -> Response:
-    """List the blocked authors, or open the page of the id that an administrator has typed."""
-    visit = _require_administrator(request)
-    if typed := request.query_params.get("id", "").strip():
-        return redirect(request, f"/users/{quote(forms.user_name(typed, 'id'))}")
-    names, unknown = await run_in_threadpool(visit.campus.authors.blocks)
-    return visit.reply("blocks.html", names=names, unknown=unknown)
-
-
-async def author(request: Request) -> Response:
-    """Show a user's name and activities (GET), or set whether they are blocked (POST)."""
-    visit = _require_administrator(request)
-    user = forms.path_user(request)
-    authors = visit.campus.authors
-    found = await run_in_threadpool(authors.get, user)
-    is_known = found.is_known or (await visit.campus.likes.liked_by(user, 1, pending=True)).items
-    show = partial(visit.reply, "author.html", author=found, is_unknown=not is_known)
-    if request.method != "POST":
-        return show()
-    blocked = (await visit.form()).get("blocked")
-    if blocked not in ("0", "1"):
-        raise Problem("invalid-input", "blocked: must be 0 or 1.")
-    if blocked == "1" and not is_known:
-        return show(status=404)
-    await run_in_threadpool(authors.set_blocked, user, blocked == "1")
-    await visit.campus.reservations.bookings.members_changed()
-    return redirect(request, f"/users/{quote(user)}")
-
-
-async def require_unblocked(visit: Visit) -> None:
-    """Raise a 403 problem if the visitor is blocked.
-
-    Read the form first. Otherwise a client could pass this check, and send its form after a block.
-    """
-    user = visit.verified_name
-    if user is not None and await run_in_threadpool(visit.campus.authors.is_blocked, user):
-        raise Problem(
-            "forbidden",
-            "An administrator has blocked this account from adding and editing activities.",
-            advice=f"To appeal, give an administrator your id: {user}",
-        )
 
 
 # -- The operator page that lists hot keys.

@@ -18,6 +18,7 @@ DONE: Final = {
     "created-past": "Your activity is on the board, but its start is in the past.",
     "changed-past": "Your changes were saved, but the start is in the past.",
     "deleted": "The activity was deleted.",
+    "unblocked": "The block was lifted.",
     "signed-in": "You are signed in.",
     "signed-out": "Signed out.",
 }
