@@ -74,7 +74,7 @@ class Forms(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         given = dict(attrs)
         if tag == "form":
-            self._action = given["action"] or ""
+            self._action = given.get("action") or ""
             self.forms[self._action] = {}
         elif tag == "input" and given.get("name"):
             self.forms[self._action][given["name"] or ""] = given.get("value") or ""

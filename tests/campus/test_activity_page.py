@@ -158,8 +158,6 @@ async def test_forms_return_to_the_page_until_it_is_deleted(api):
     assert "<title>Film · campus" in page.text
     page = await send(api, await follow(api, page, f"{PAGE}/delete"), f"{PAGE}/delete")
     assert (page.url.path, "was deleted" in page.text) == ("/", True)
-    poll = await api.get("/pulse?seen=12.0.0&from=activities/12", headers=HTMX)
-    assert poll.headers["HX-Refresh"] == "true"
     for item in (12, 999, 0, "chess", "9" * 19):
         page = await api.get(f"/activities/{item}")
         assert (page.status_code, "Back to the board" in page.text) == (404, True)
@@ -183,7 +181,7 @@ async def test_page_behind_a_prefix_shows_nothing_before_the_token(settings):
         assert "Metropolis" in page.text
         assert f'content="http://localhost/campus{PAGE}"' in page.text
         addresses = re.findall(r'(?:href|src|action|hx-get|hx-post)="([^"]*)"', page.text)
-        assert all(address.startswith("/campus/") for address in addresses)
+        assert all(address.startswith(("/campus/", "#")) for address in addresses)
 
 
 async def test_page_needs_less_sql_than_a_board_of_one_card(settings, monkeypatch):

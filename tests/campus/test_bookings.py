@@ -11,6 +11,8 @@ from campus.test_seats import make
 from fencepost.campus.domain import bookings
 from fencepost.campus.pages.seats import NOTICES
 
+CHANGED = 'class="notice warning changed"'
+
 
 @pytest.fixture(autouse=True)
 def no_timeouts(monkeypatch):
@@ -70,7 +72,7 @@ async def test_seat_holders_are_told_of_a_new_time_or_place(each_database):
         dismiss = f"/activities/{item}/dismiss"
 
         async def notices():
-            return {(await api.get(path)).text.count("has moved to") for path in ("/", "/seats")}
+            return {(await api.get(path)).text.count(CHANGED) for path in ("/", "/seats")}
 
         await sign_in(as_browser(api))
         await api.put(f"{url}/seats/bob")
@@ -82,7 +84,8 @@ async def test_seat_holders_are_told_of_a_new_time_or_place(each_database):
         await api.patch(url, json={"place": "<i>Roof"})
         assert await notices() == {1}
         page = (await api.get("/")).text
-        assert "&lt;i&gt;Roof</bdi>. Its place has been edited." in page
+        assert "is now <bdi>&lt;i&gt;Roof</bdi>. The time has not changed." in page
+        assert "moved" not in page
         await api.patch(url, json={"starts_at": "2199-01-01T12:00:00Z"})
         await api.post(dismiss, data=Forms(page).forms[dismiss])  # That page lacks the new time.
         assert await notices() == {1}
@@ -112,7 +115,7 @@ async def test_notice_for_a_reminder_ends_with_that_reminder(each_database):
         ):
             (await api.request(method, url + path, json=body)).raise_for_status()
             for page in ("/", "/seats"):
-                assert (await api.get(page)).text.count("has moved to") == count
+                assert (await api.get(page)).text.count(CHANGED) == count
 
 
 async def test_seat_page_claims_only_the_seat_that_the_visitor_has(api):

@@ -508,7 +508,7 @@ def test_countdown_does_not_shift_the_layout(visit: Callable[..., Any], service:
         # The browser's clock is ahead of the server's, so the page must not report an expiry.
         page.clock.fast_forward(600_000)
         expect(left).to_have_text(re.compile("0[89]:"))
-        expect(page.get_by_role("status")).to_have_text("")
+        expect(page.get_by_role("status")).not_to_contain_text("expired")
         expect(page.get_by_role("button", name="Confirm seat")).to_be_visible()
 
 
@@ -623,7 +623,7 @@ def test_search_edit_and_change_notice_on_a_phone(visit, service: Serve) -> None
         page.get_by_label("Description").fill("Bring <string>\n" + "W" * 900)
         page.get_by_role("button", name="Save").click()
         expect(page.locator(".card")).to_contain_text("Bring <string>")
-        expect(page.locator(".changed")).to_contain_text("has moved to")
+        expect(page.locator(".changed")).to_contain_text("The place of Kite building")
         page.wait_for_load_state("load")
         assert overflow(page) == 0
         expect(page.get_by_text("W" * 900)).to_be_hidden()

@@ -119,8 +119,8 @@ def test_form_reports_the_limit_a_past_start_and_a_skipped_time(visit, serve, pa
         expect(page.get_by_text("This start is in the past.")).to_be_visible()
         expect(page.get_by_text("does not exist")).to_have_count(0)
         press(page, button)
-        expect(page.locator("#notice")).to_contain_text("start is in the past")
-        expect(page.locator("#notice")).to_be_in_viewport()
+        expect(page.locator(".card:target .warning")).to_contain_text("start is in the past")
+        expect(page.locator(".card:target .warning")).to_be_in_viewport()
         with visitor.service.client() as api:
             api.patch("/api/activities/2", json={"starts_at": "2036-03-31T12:00Z"})
         open_page(visitor, "/activities/2/seat").get_by_label("At", exact=True).fill("02:30")
@@ -153,7 +153,7 @@ def test_open_page_shows_a_move_and_a_deletion(ada, path, has):
         ada.api.put(f"{url}/reminders/{ada.name}", json=REMINDER).raise_for_status()
     page = open_page(ada, path.format(item))
     unchanged = poll(ada)
-    assert (unchanged.status, "hx-refresh" in unchanged.headers) == (204, False)
+    assert (unchanged.status, "hx-trigger" in unchanged.headers) == (204, False)
     ada.api.patch(url, json={"starts_at": "2199-05-20T12:00Z", "place": "Cellar"})
     ada.skip_to_next_poll()
     expect(page.locator(".changed")).to_contain_text("Cellar")
@@ -169,20 +169,6 @@ def test_open_page_shows_a_move_and_a_deletion(ada, path, has):
     assert overflow(page) == 0
 
 
-@pytest.mark.parametrize("path", ["/activities/{}", "/activities/{}/seat", "/seats"])
-def test_notice_is_in_view_after_a_scrolled_page_has_reloaded(ada, path):
-    item = make_upcoming(ada.service)
-    ada.api.put(f"/api/activities/{item}/reminders/{ada.name}", json=REMINDER).raise_for_status()
-    ada.page.set_viewport_size({"width": 390, "height": 250})
-    page = open_page(ada, path.format(item))
-    page.locator(".card").evaluate("card => card.scrollIntoView()")
-    with page.expect_navigation():
-        ada.api.patch(f"/api/activities/{item}", json={"place": "Cellar"})
-        ada.skip_to_next_poll()
-    page.wait_for_function("() => scrollY > 0")
-    assert page.locator(".changed").bounding_box()["y"] >= 0
-
-
 def test_notice_is_true_after_a_place_is_put_back(ada):
     url = f"/api/activities/{make_upcoming(ada.service)}"
     ada.api.patch(url, json={"place": "Roof"})
@@ -191,22 +177,6 @@ def test_notice_is_true_after_a_place_is_put_back(ada):
     ada.api.patch(url, json={"place": "Roof"})
     text = open_page(ada, "/seats").locator(".changed p").inner_text()
     assert re.search(r"Roof\. It was planned for [^.]+\d\. Its place has been edited\.$", text)
-
-
-def test_warning_does_not_cover_the_notice_of_a_move(ada):
-    url = f"/api/activities/{make_upcoming(ada.service)}"
-    ada.api.put(f"{url}/seats/{ada.name}").raise_for_status()
-    page = ada.page
-    write_activity(page, "Long ago")
-    page.get_by_label("When").fill("2001-06-01T18:00")
-    press(page, "Add activity")
-    ada.api.patch(url, json={"place": "Cellar"})
-    ada.skip_to_next_poll()
-    expect(page.locator(".changed")).to_contain_text("Cellar")
-    page.locator("#new").scroll_into_view_if_needed()
-    warning, move = (page.locator(each).bounding_box() for each in ("#notice p", ".changed"))
-    assert 0 <= warning["y"] <= move["y"] - warning["height"]
-    expect(page.locator(".changed")).to_be_in_viewport(ratio=0.9)
 
 
 def test_long_word_in_a_delivered_reminder_fits_a_phone(ada):
@@ -382,7 +352,7 @@ def test_notices_quote_no_removed_place_and_no_title_of_a_blocked_author(site):
     page = site.enter("dean", f"{path}/edit")
     page.get_by_label("Where").fill("Library")
     press(page, "Save")
-    expect(site.enter("bob").locator(".changed")).to_contain_text("Its place has been edited")
+    expect(site.enter("bob").locator(".changed")).to_contain_text("is now Library")
     assert "slur" not in page.content()
     press(site.enter("dean", "/users/tom"), "Block")
     press(site.enter("tom", f"{path}/delete"), "Delete")
@@ -428,8 +398,13 @@ def test_erased_member_owns_the_activity_that_they_post_again(site):
 
 def test_organiser_never_sees_an_email_address(site):
     path, address = site.post("tom", "Fencing"), "ada@example.org"
+    site.api("PATCH", path, capacity=4)
     for subject, claim in (("a1", "email"), ("a2", "preferred_username"), (address, "name")):
         press(site.enter(subject, f"{path}/seat", **{claim: address}), "Hold a seat")
+    codes = [re.search(r"sees you as “(Attendee \w+)”", site.page.content())[1]]
+    press(site.enter("bob@example.org", f"{path}/seat", email=address), "Hold a seat")
+    codes.append(re.search(r"sees you as “(Attendee \w+)”", site.page.content())[1])
     page = site.enter("tom", f"{path}/seat")
-    expect(page.locator(".holders bdi")).to_have_text(["a1", "a2", "Name unknown"])
-    assert address not in page.content()
+    expect(page.locator(".holders bdi")).to_have_text(["a1", "a2", *codes])
+    assert codes[0] != codes[1]
+    assert "example.org" not in page.content()

@@ -75,8 +75,27 @@ async def test_both_releases_read_the_notices_and_blocks_of_this_source(releases
         for api in releases:
             for path in ("/", "/seats"):
                 page = (await api.get(path)).text
-                assert (page.count("has moved to"), "Insult" in page) == (1, False)
+                assert (page.count("warning changed"), "Insult" in page) == (1, False)
             assert ">ada</bdi>" in (await api.get(f"/activities/{item}/seat")).text
     (await new.delete(url)).raise_for_status()
     for api in releases:
         assert len((await api.get("/api/users/bob/cancellations")).json()["items"]) == 1
+
+
+async def test_title_in_a_notice_without_an_author_is_shown_unless_somebody_is_blocked(releases):
+    old, new = releases
+    for api, title in ((old, "By anyone"), (new, "By nobody")):
+        url = f"/api/activities/{await make(api, title=title)}"
+        (await api.put(f"{url}/seats/ada")).raise_for_status()
+        (await api.delete(url)).raise_for_status()
+    for api in releases:
+        await sign_in(as_browser(api))
+    for blocked in (False, True, False):
+        campus(new).authors.set_blocked("tom", blocked)
+        await campus(new).reservations.bookings.members_changed()
+        assert (
+            "By anyone" in (await old.get("/")).text
+        )  # This caches the notices with their titles.
+        page = (await new.get("/")).text
+        assert page.count("your seat is cancelled") == 2
+        assert ("By anyone" in page, "By nobody" in page) == (not blocked, True)

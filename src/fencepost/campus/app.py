@@ -10,7 +10,7 @@ from starlette.types import ASGIApp
 
 from fencepost.campus.api.openapi import OPERATIONS
 from fencepost.campus.api.operations import routes
-from fencepost.campus.pages import authors, board, seats, sign_in
+from fencepost.campus.pages import authors, board, pulse, seats, sign_in
 from fencepost.campus.pages.sign_in import shareable
 from fencepost.campus.settings import Settings
 from fencepost.campus.startup import open_campus
@@ -22,7 +22,7 @@ PAGES = [
     Route("/more", board.more),
     Route("/likes", board.home),
     Route("/likes/more", board.more),
-    Route("/pulse", board.pulse),
+    Route("/pulse", pulse.pulse),
     Route("/activities", shareable(board.create), methods=["POST"]),
     Route("/activities/{id}", shareable(board.activity_page, public=True)),
     Route("/activities/{id}/calendar.ics", shareable(board.calendar, public=True)),

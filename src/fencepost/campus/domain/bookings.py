@@ -1,15 +1,16 @@
 """Queries for seat counts, attendee lists and notices to seat holders.
 
-The board reads counts and each member's own part through caches, and leaves them out while SQL is
-down. Booking a seat never relies on these caches.
+The board and every poll read counts and each member's own part through caches. The board leaves them
+out while SQL is down. Booking a seat never relies on these caches.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import zlib
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from sqlalchemy import Connection, Engine, Executable, delete, func, insert, select
 from sqlalchemy.exc import SQLAlchemyError
@@ -17,8 +18,8 @@ from starlette.concurrency import run_in_threadpool
 
 from fencepost._core.keys import cache_keys, cache_prefix
 from fencepost._core.text import printable
+from fencepost.cache import Loaded
 from fencepost.campus.domain.authors import (
-    Authors,
     deleted_with_blocked_author,
     is_blocked,
     public_name,
@@ -27,7 +28,18 @@ from fencepost.campus.domain.authors import (
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.catalogue import CACHE_LIMITS
 from fencepost.campus.domain.detail_tables import changes
-from fencepost.campus.domain.seats import ChangeNotice, changes_of, users_to_notify
+from fencepost.campus.domain.seats import (
+    HELD,
+    TAKEN,
+    ChangeNotice,
+    ReminderNotice,
+    Reservation,
+    changes_of,
+    notices_of,
+    reminders_of,
+    reservations_of,
+    users_to_notify,
+)
 from fencepost.campus.domain.tables import USER_MAX, activities, seats
 from fencepost.campus.logs import first_line, log
 from fencepost.errors import FencepostError
@@ -41,7 +53,11 @@ COUNTS_TTL: Final = 5.0
 OPTIONAL_TIMEOUT = 1.0
 """Seconds that a request waits for something that it can do without."""
 _MEMBER_TTL: Final = 60.0
+_SHORTEST_TTL: Final = 1.0
+_JOB_DELAY: Final = timedelta(seconds=30)
+"""How long after its time a release or a reminder is still expected at any moment."""
 _NOTICES_SHOWN: Final = 20
+_REMINDERS_SHOWN: Final = 10
 _KEPT_AFTER_START: Final = timedelta(days=7)
 _ALL: Final = "all"
 
@@ -60,11 +76,20 @@ class Cancellation:
 
 @dataclass(frozen=True)
 class Member:
-    """What the board shows to one user. A seat is its activity's id, its state and its expiry."""
+    """All that the pages show of one user, except for likes.
+
+    Attributes:
+        seats: The activity's id, the state and the expiry of each seat.
+        reminders: When each reminder is due, by activity.
+        listed: The entries of "My seats".
+    """
 
     cancelled: list[Cancellation] = field(default_factory=list)
     changed: list[ChangeNotice] = field(default_factory=list)
+    reminded: list[ReminderNotice] = field(default_factory=list)
     seats: list[tuple[int, str, datetime | None]] = field(default_factory=list)
+    reminders: dict[int, datetime] = field(default_factory=dict)
+    listed: list[Reservation] = field(default_factory=list)
     is_blocked: bool = False
 
 
@@ -96,7 +121,36 @@ def _cancellations_of(connection: Connection, user: str, limit: int) -> list[Can
     if not rows:
         return []
     hidden = deleted_with_blocked_author(connection, (row.activity_id for row in rows))
-    return [Cancellation(item, "" if item in hidden else title, start) for item, title, start in rows]
+    return [
+        Cancellation(item, "" if item in hidden else title, start) for item, title, start in rows
+    ]
+
+
+def _member(connection: Connection, user: str) -> Member:
+    query = select(seats.c.activity_id, seats.c.state, seats.c.until).filter_by(user_id=user)
+    own_seats = [*map(tuple, connection.execute(query.order_by(seats.c.activity_id)))]
+    reminders = dict(sorted(reminders_of(connection, user).items()))
+    cancelled = _cancellations_of(connection, user, _NOTICES_SHOWN)
+    blocked = is_blocked(connection, user)
+    if not (own_seats or reminders):
+        return Member(cancelled=cancelled, is_blocked=blocked)
+    since = datetime.now(UTC) - _KEPT_AFTER_START
+    return Member(
+        cancelled=cancelled,
+        changed=changes_of(connection, user, since, _NOTICES_SHOWN),
+        reminded=notices_of(connection, user, _REMINDERS_SHOWN),
+        seats=own_seats,
+        reminders=reminders,
+        listed=reservations_of(connection, user, reminders),
+        is_blocked=blocked,
+    )
+
+
+def _ttl(longest: float, job_times: Iterable[datetime | None]) -> float:
+    """Return a TTL that ends when a job changes the entry's rows, because jobs invalidate nothing."""
+    now = datetime.now(UTC)
+    waits = [(time - now).total_seconds() for time in job_times if time and time > now - _JOB_DELAY]
+    return max(min([longest, *waits]), _SHORTEST_TTL)
 
 
 class Bookings:
@@ -115,17 +169,43 @@ class Bookings:
     async def counts(self, ids: list[int], *, cached: bool) -> dict[int, int]:
         """Return the number of reserved seats by activity, or nothing if SQL is unavailable."""
 
-        def load(_key: str) -> list[int]:
+        def load() -> Loaded[list[int]]:
             query = select(seats.c.activity_id, func.count()).where(seats.c.activity_id.in_(ids))
             found = dict(self._rows(query.group_by(seats.c.activity_id)))
-            return [found.get(item, 0) for item in ids]
+            return Loaded([found.get(item, 0) for item in ids])
 
-        counts = await _for_board(self._counts, ",".join(map(str, ids)), load, cached)
-        return dict(zip(ids, counts or (), strict=False))
+        if not ids:
+            return {}
+        read = _read(self._counts, ",".join(map(str, ids)), load, cached)
+        return dict(zip(ids, await optional("reading the seat counts", read) or (), strict=False))
+
+    async def held_and_taken(self, activity_id: int, *, cached: bool) -> list[int]:
+        """Return an activity's numbers of held and of confirmed seats."""
+
+        def load() -> Loaded[list[int]]:
+            query = select(seats.c.state, func.count(), func.min(seats.c.until))
+            rows = self._rows(query.filter_by(activity_id=activity_id).group_by(seats.c.state))
+            found = {state: count for state, count, _ in rows}
+            ttl = _ttl(COUNTS_TTL, (until for *_, until in rows))
+            return Loaded([found.get(HELD, 0), found.get(TAKEN, 0)], ttl=ttl)
+
+        return await _read(self._counts, f"states.{activity_id}", load, cached)
 
     async def member(self, user: str | None, *, cached: bool) -> Member | None:
         """Return a user's part of the board, or None without a user or if SQL is unavailable."""
-        return await _for_board(self._members, user, self._load_member, cached)
+        if not user:
+            return None
+        return await optional("reading a member", self.require_member(user, cached=cached), user)
+
+    async def require_member(self, user: str, *, cached: bool) -> Member:
+        """Return a user's part of the pages, or raise the error that prevents it."""
+
+        def load() -> Loaded[Member]:
+            member = transact(self._engine, partial(_member, user=user), write=False)
+            times = [*(until for *_, until in member.seats), *member.reminders.values()]
+            return Loaded(member, ttl=_ttl(_MEMBER_TTL, times))
+
+        return await _read(self._members, user, load, cached)
 
     async def member_changed(self, user: str) -> None:
         """Make the board show a change of one user's seats or notices."""
@@ -140,7 +220,7 @@ class Bookings:
         await optional("refreshing the seat counts", self._counts.invalidate_tags(_ALL))
 
     async def seat_changed(self, user: str) -> None:
-        """Make the board show that the user has booked or cancelled a seat."""
+        """Make the board show that the user has held, confirmed or cancelled a seat."""
         await asyncio.gather(self.seats_changed(), self.member_changed(user))
 
     async def user_erased(self, user: str) -> None:
@@ -155,14 +235,20 @@ class Bookings:
         keys = cache_keys(cache_prefix(self._client.namespace, self._members.name), user)
         await self._client.command("UNLINK", *keys.all)
 
-    async def holders(self, activity_id: int, start: str, limit: int) -> list[Any]:
-        """Return the ``user_id``, ``name`` and ``state`` of seats, from the user ``start`` on."""
-        query = (
-            select(seats.c.user_id, people.c.name, seats.c.state)
-            .outerjoin_from(seats, people, people.c.user_id == seats.c.user_id)
-            .where(seats.c.activity_id == activity_id, seats.c.user_id >= start)
-        )
-        return await run_in_threadpool(self._rows, query.order_by(seats.c.user_id).limit(limit))
+    async def holders(self, activity_id: int, start: int, limit: int) -> list[Any]:
+        """Return the ``user_id``, ``name`` and ``state`` of seats, after the first ``start`` ones."""
+        return await run_in_threadpool(self._load_holders, activity_id, start, limit)
+
+    async def holders_checksum(
+        self, activity_id: int, start: int, limit: int, *, cached: bool
+    ) -> list[int]:
+        """Return a checksum of ``holders``. The names stay out of Redis, as they can be erased."""
+
+        def load() -> Loaded[list[int]]:
+            rows = self._load_holders(activity_id, start, limit)
+            return Loaded([zlib.crc32(repr([*map(tuple, rows)]).encode())])
+
+        return await _read(self._counts, f"holders.{activity_id}.{start}", load, cached)
 
     async def record_name(self, user: str, name: str, *, posted: int | None = None) -> None:
         """Store the name that organisers and administrators see, if the user has a seat or post.
@@ -181,9 +267,10 @@ class Bookings:
         write = asyncio.to_thread(transact, self._engine, work, write=True)
         await optional("storing a display name", write, user)
 
-    async def cancellations(self, user: str, limit: int = _NOTICES_SHOWN) -> list[Cancellation]:
+    async def cancellations(self, user: str, limit: int) -> list[Cancellation]:
         """Return a user's cancellation notices from SQL, soonest first."""
-        return await run_in_threadpool(self._load_notices, user, limit)
+        work = partial(_cancellations_of, user=user, limit=limit)
+        return await run_in_threadpool(transact, self._engine, work, write=False)
 
     async def dismiss(self, activity_id: int, user: str, change_id: str) -> None:
         """Delete a user's notice of one change, or without a ``change_id`` that of a cancellation.
@@ -201,25 +288,13 @@ class Bookings:
         )
         await self.member_changed(user)
 
-    async def changes(self, user: str) -> list[ChangeNotice]:
-        """Return a user's change notices from SQL, soonest first."""
-        return await run_in_threadpool(self._load_changes, user)
-
-    def _load_member(self, user: str) -> Member:
-        since = datetime.now(UTC) - _KEPT_AFTER_START
-        query = select(seats.c.activity_id, seats.c.state, seats.c.until).join(activities)
-        query = query.where(seats.c.user_id == user, activities.c.starts_at >= since)
-        own, blocked = [*map(tuple, self._rows(query))], Authors(self._engine).is_blocked(user)
-        return Member(self._load_notices(user), self._load_changes(user), own, blocked)
-
-    def _load_changes(self, user: str) -> list[ChangeNotice]:
-        since = datetime.now(UTC) - _KEPT_AFTER_START
-        work = partial(changes_of, user=user, since=since, limit=_NOTICES_SHOWN)
-        return transact(self._engine, work, write=False)
-
-    def _load_notices(self, user: str, limit: int = _NOTICES_SHOWN) -> list[Cancellation]:
-        work = partial(_cancellations_of, user=user, limit=limit)
-        return transact(self._engine, work, write=False)
+    def _load_holders(self, activity_id: int, start: int, limit: int) -> list[Any]:
+        query = (
+            select(seats.c.user_id, people.c.name, seats.c.state)
+            .outerjoin_from(seats, people, people.c.user_id == seats.c.user_id)
+            .where(seats.c.activity_id == activity_id)
+        )
+        return self._rows(query.order_by(seats.c.user_id).offset(start).limit(limit))
 
     def _rows(self, query: Executable) -> list[Any]:
         return transact(
@@ -227,14 +302,12 @@ class Bookings:
         )
 
 
-async def _for_board[T](
-    cache: AsyncCache[T], key: str | None, load: Callable[[str], T], cached: bool
-) -> T | None:
-    if not key:
-        return None
-    work = partial(load, key)
-    read = cache.get(key, work, tags=(_ALL,)) if cached else asyncio.to_thread(work)
-    return await optional(f"reading the board's {cache.name}", read, key)
+async def _read[T](
+    cache: AsyncCache[T], key: str, load: Callable[[], Loaded[T]], cached: bool
+) -> T:
+    if cached:
+        return cast("T", await cache.get(key, load, tags=(_ALL,)))
+    return cast("T", (await asyncio.to_thread(load)).value)
 
 
 async def optional[T](action: str, work: Awaitable[T], key: str = "") -> T | None:

@@ -120,7 +120,7 @@ class Reservations:
         """
         if not await self._write(seats.confirm, activity_id, user):
             raise Problem("hold-over", "The user has no held seat.")
-        await self.bookings.member_changed(user)
+        await self.bookings.seat_changed(user)
         return Seat(seats.TAKEN, None)
 
     async def cancel(self, activity_id: int, user: str) -> None:
@@ -163,6 +163,7 @@ class Reservations:
 
         when = await self._write(work)
         self.relay.wake()
+        await self.bookings.member_changed(user)
         return when
 
     async def drop_rule(self, activity_id: int, user: str) -> None:
@@ -171,17 +172,9 @@ class Reservations:
         await self._write(seats.drop_rule, activity_id, user)
         await self.bookings.member_changed(user)
 
-    async def rule(self, activity_id: int, user: str) -> ReminderRule | None:
-        """Return the user's reminder for an activity, if any."""
-        return await self._read(seats.rule_of, activity_id, user)
-
     async def notices(self, user: str, limit: int) -> list[ReminderNotice]:
         """Return the reminders delivered to a user, newest first."""
         return await self._read(seats.notices_of, user, limit)
-
-    async def seats_of(self, user: str) -> list[Any]:
-        """Return the activities for which a user has a seat or a reminder."""
-        return await self._read(seats.seats_of, user)
 
     def changed(self, connection: Connection, activity_id: int) -> None:
         """Reschedule the reminder job, in the transaction that changes an activity or reminder."""

@@ -9,7 +9,7 @@ confirmed, or cancelled and held again.
 """
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 from typing import Any, Final
@@ -65,6 +65,21 @@ class Occupancy:
     @property
     def free(self) -> int:
         return max(self.capacity - self.held - self.taken, 0)
+
+
+@dataclass(frozen=True)
+class Reservation:
+    """An activity with a user's seat, or with a reminder that is ``due``, or with both."""
+
+    id: int
+    title: str
+    place: str
+    starts_at: datetime
+    ends_at: datetime | None
+    capacity: int
+    state: str | None
+    until: datetime | None
+    due: datetime | None
 
 
 @dataclass(frozen=True)
@@ -192,36 +207,36 @@ def _reserved_by(user: str) -> Select[Any]:
     return select(union(*ids).subquery())
 
 
-def seats_of(connection: Connection, user: str) -> list[Any]:
-    """Return the current activities for which a user has a seat or reminder, soonest first.
-
-    Each row has the activity's columns, the seat's ``state`` and ``until``, and the reminder's
-    ``zone``, ``days`` and ``at``. The columns of a missing seat or reminder are None.
-    """
+def reservations_of(
+    connection: Connection, user: str, due: Mapping[int, datetime]
+) -> list[Reservation]:
+    """Return a user's current activities, soonest first. ``due`` comes from ``reminders_of``."""
     table = activities.c
     now = datetime.now(UTC)
     query = (
         select(table.id, table.title, table.place, table.starts_at, table.capacity)
-        .add_columns(seats.c.state, seats.c.until, reminders.c.zone, reminders.c.days)
-        .add_columns(reminders.c.at, VALID_END)
+        .add_columns(seats.c.state, seats.c.until, VALID_END)
         .select_from(activities.outerjoin(ends))
         .outerjoin(seats, and_(seats.c.activity_id == table.id, seats.c.user_id == user))
-        .outerjoin(
-            reminders, and_(reminders.c.activity_id == table.id, reminders.c.user_id == user)
-        )
         .where(table.id.in_(_reserved_by(user)))
         .where(or_(table.starts_at > now - _LISTED_AFTER_START, ends.c.ends_at > now))
         .order_by(table.starts_at, table.id)
         .limit(_LIST_LIMIT)
     )
-    return list(connection.execute(query))
+    rows = connection.execute(query).mappings()
+    return [Reservation(**row, due=due.get(row["id"])) for row in rows]
 
 
-def rule_of(connection: Connection, activity_id: int, user: str) -> ReminderRule | None:
-    """Return the user's reminder for an activity, if any."""
-    query = select(reminders.c.zone, reminders.c.days, reminders.c.at)
-    row = connection.execute(query.filter_by(activity_id=activity_id, user_id=user)).first()
-    return None if row is None else ReminderRule(*row)
+def reminders_of(connection: Connection, user: str) -> dict[int, datetime]:
+    """Return when each of a user's reminders is or was due, by activity."""
+    query = (
+        select(activities.c.id, activities.c.starts_at)
+        .add_columns(reminders.c.zone, reminders.c.days, reminders.c.at)
+        .select_from(reminders.join(activities))
+        .where(reminders.c.user_id == user)
+    )
+    rows = connection.execute(query)
+    return {item: ReminderRule(*rule).due(starts_at) for item, starts_at, *rule in rows}
 
 
 def set_rule(connection: Connection, activity_id: int, user: str, rule: ReminderRule) -> datetime:
@@ -326,7 +341,9 @@ def notices_of(connection: Connection, user: str, limit: int) -> list[ReminderNo
     return [ReminderNotice(**row) for row in _quotable(connection, rows, "title")]
 
 
-def _quotable(connection: Connection, rows: list[dict[str, Any]], *texts: str) -> list[dict[str, Any]]:
+def _quotable(
+    connection: Connection, rows: list[dict[str, Any]], *texts: str
+) -> list[dict[str, Any]]:
     """Return the rows without their ``organiser``, and with empty ``texts`` if that one is blocked."""
     organisers = {row["organiser"] for row in rows}
     blocked = {user for user in organisers if user and is_blocked(connection, user)}

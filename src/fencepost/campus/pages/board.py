@@ -11,7 +11,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib.util import find_spec
@@ -24,11 +24,12 @@ from starlette.responses import Response
 
 from fencepost.campus.api.monitoring import hot_report
 from fencepost.campus.domain.activities import TIMES, Activity, EditConflict, ScheduleCursor, digest
-from fencepost.campus.domain.bookings import Member, optional
+from fencepost.campus.domain.bookings import Member
 from fencepost.campus.problems import KINDS, Problem, invalid, to_problem
 from fencepost.campus.service import Card, Page
-from fencepost.campus.web import forms, fragments, render
+from fencepost.campus.web import forms, fragments, notices, render
 from fencepost.campus.web.paths import local_page, root, route_path
+from fencepost.campus.web.render import CardFacts
 from fencepost.campus.web.request import BOARD, ListPosition, Visit, redirect
 from fencepost.errors import FencepostError, UnknownItem
 from fencepost.likes import LikeStatus
@@ -39,7 +40,6 @@ _ACTIVITY_IN_ADDRESS: Final = re.compile(r"(?:^/activities/|#activity-|#heart-)(
 _INTEGER: Final = re.compile(r"[0-9]{1,18}")
 _TABS_AND_BREAKS: Final = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
 PAGE_SIZE: Final = 10
-PULSE_MAX: Final = 200
 SIGN_IN_REASONS: Final = {  # These appear in the form, because a phone scrolls past the notices.
     "sign-in-first": "Sign in to open that page.",
     "name-first": "Sign in to like an activity.",
@@ -62,17 +62,45 @@ async def _feed(visit: Visit, position: ListPosition) -> Page:
     return await forms.at_cursor(visit.campus.liked(visit.name, position.after or None, PAGE_SIZE))
 
 
-async def _bookings(visit: Visit, feed: Page) -> dict[str, Any]:
-    """Return the numbers of reserved seats, and the visitor's own seats, notices and block."""
-    bookings, cached = visit.campus.reservations.bookings, feed.outage is None
+@dataclass(frozen=True)
+class SeatsOnCards:
+    """What a list shows of the seats, and of the visitor's notices and block.
+
+    ``version`` covers the notices. It is empty if SQL has not answered, so that something is missing.
+    """
+
+    facts: dict[int, CardFacts]
+    member: Member
+    version: str
+
+
+async def read_seats(visit: Visit, activities: list[Activity], *, cached: bool) -> SeatsOnCards:
+    """Read all that a list shows besides its activities and their likes."""
+    bookings, name = visit.campus.reservations.bookings, visit.name if visit.may_read else None
     reserved, member = await asyncio.gather(
-        bookings.counts([card.activity.id for card in feed.cards], cached=cached),
-        bookings.member(visit.name if visit.may_read else None, cached=cached),
+        bookings.counts([activity.id for activity in activities], cached=cached),
+        bookings.member(name, cached=cached),
     )
+    is_complete = bool(reserved or not activities) and bool(member or not name)
     member = member or Member()
     now = datetime.now(UTC)
     own = {item: state for item, state, until in member.seats if until is None or until > now}
-    return {"reserved": reserved, "own_seats": own, **vars(member)}
+    is_blocked = member.is_blocked and visit.verified_name is not None
+    facts = {}
+    for activity in activities:
+        timing = render.timing_of(activity)
+        free = None
+        if activity.id in reserved and not timing.has_begun:
+            free = max(activity.capacity - reserved[activity.id], 0)
+        editable = visit.may_edit(activity)
+        facts[activity.id] = CardFacts(timing, free, own.get(activity.id), editable, is_blocked)
+    version = fragments.version(member.cancelled, member.changed) if is_complete else ""
+    return SeatsOnCards(facts, member, version)
+
+
+async def _seats_of(visit: Visit, feed: Page) -> dict[str, Any]:
+    activities = [card.activity for card in feed.cards]
+    return vars(await read_seats(visit, activities, cached=feed.outage is None))
 
 
 async def render_board(
@@ -95,15 +123,18 @@ async def render_board(
     if position.activity_id:
         template = "activity.html" if may_read else "board.html"
     next_page = local_page(next_page or ("" if position == BOARD else position.url()))
+    # A notice at the top of a list would be out of view, or would have to cover the card.
+    noted = None if position.activity_id else notices.card_of(visit.request)
     return visit.reply(
         template,
+        noted_card=noted if any(card.activity.id == noted for card in feed.cards) else None,
         feed=feed,
         has_calendar=has_calendar(),
         next_page=next_page,
         public_page=_public_page(next_page),
         position=position,
         reason=reason,
-        **await _bookings(visit, feed) | reply,
+        **await _seats_of(visit, feed) | reply,
     )
 
 
@@ -149,68 +180,7 @@ async def more(request: Request) -> Response:
     visit = Visit.require(request, public=path == "/")
     position = ListPosition.read(request.query_params, path)
     feed = await _feed(visit, position)
-    return visit.reply("_cards.html", feed=feed, position=position, **await _bookings(visit, feed))
-
-
-async def pulse(request: Request) -> Response:
-    """Answer a page's poll with changed like buttons, cards and notices, and with deleted cards.
-
-    The page sends what it displays: ``seen`` for each like button, ``shown`` for each activity and
-    ``known`` for each notice. A page from before a sign-in or sign-out in another tab is
-    reloaded, because it shows the wrong name and its forms no longer work.
-    """
-    visit = Visit.require(request)
-    page_token = request.headers.get("x-csrf")
-    # A browser that rejects cookies would otherwise reload for ever.
-    if (
-        page_token
-        and not visit.session.fresh
-        and page_token != visit.campus.sessions.csrf(visit.session)
-    ):
-        return Response(status_code=204, headers={"HX-Refresh": "true"})
-    query = request.query_params
-    seen, shown = _by_activity(request, "seen"), _by_activity(request, "shown")
-    activities, bookings = visit.campus.activities, visit.campus.reservations.bookings
-    try:
-        statuses, cached = await visit.campus.statuses(seen | shown, visit.name), True
-    except FencepostError as error:
-        to_problem(error)
-        statuses, cached = {}, False
-    load = activities.get_many if cached else activities.get_uncached
-    current = await optional("reading the shown activities", load(shown)) if shown else None
-    edited = [
-        each
-        for each in (current or {}).values()
-        if not fragments.shown(each).startswith(shown[each.id])
-    ]
-    changed = [
-        item for item, state in seen.items() if state != fragments.seen(item, statuses.get(item))
-    ]
-    changed += [each.id for each in edited if each.id in seen and each.id not in changed]
-    # An activity without a status may be deleted, even if it was already shown as unknown.
-    to_check = [*changed, *(item for item in seen | shown if item not in statuses)]
-    existing = await load(to_check) if to_check else {}
-    cards = [Card(existing[item], statuses.get(item)) for item in changed if item in existing]
-    gone = [item for item in dict.fromkeys(to_check) if item not in existing]
-    position = ListPosition.read(query)
-    # Outside a list, the rest of the page depends on the activity too.
-    if (edited or gone) and (position.activity_id or "reloads" in query):
-        return Response(status_code=204, headers={"HX-Refresh": "true"})
-    member = await bookings.member(visit.name if "known" in query else None, cached=cached)
-    known = set(query.getlist("known")) - {""}
-    if member and known == set(map(fragments.notice_id, [*member.cancelled, *member.changed])):
-        member = None
-    if not (cards or gone or edited or member):
-        return Response(status_code=204)
-    reserved = await bookings.counts([each.id for each in edited], cached=cached)
-    updates: dict[str, Any] = {"cards": cards, "gone": gone, "edited": edited, "member": member}
-    return visit.reply("_poll.html", **updates, reserved=reserved, position=position)
-
-
-def _by_activity(request: Request, name: str) -> dict[int, str]:
-    """Return the values of a poll's parameter, by the activity id that each begins with."""
-    values = request.query_params.getlist(name)[:PULSE_MAX]
-    return {forms.number(text.partition(".")[0], name): text for text in values}
+    return visit.reply("_cards.html", feed=feed, position=position, **await _seats_of(visit, feed))
 
 
 async def show_gone(visit: Visit) -> Response:
@@ -218,7 +188,7 @@ async def show_gone(visit: Visit) -> Response:
     bookings, activity_id = visit.campus.reservations.bookings, visit.request.path_params["id"]
     member = await bookings.member(visit.name, cached=False) or Member()
     cancelled = [each for each in member.cancelled if str(each.activity_id) == activity_id]
-    return visit.reply("gone.html", status=404, cancelled=cancelled, changed=[])
+    return visit.reply("gone.html", status=404, member=Member(cancelled=cancelled))
 
 
 async def like(request: Request) -> Response:

@@ -1,6 +1,8 @@
 """The pages for seats and reminders."""
 
+import time
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -9,9 +11,10 @@ from starlette.responses import Response
 
 from fencepost.campus.domain.activities import Activity
 from fencepost.campus.domain.bookings import Member
-from fencepost.campus.domain.seats import HELD, TAKEN, ReminderRule
+from fencepost.campus.domain.seats import TAKEN, Occupancy, ReminderNotice, ReminderRule, Seat
+from fencepost.campus.pages import board
 from fencepost.campus.problems import Problem, invalid
-from fencepost.campus.web import forms, notices, render
+from fencepost.campus.web import forms, fragments, notices, render
 from fencepost.campus.web.request import ListPosition, Visit, redirect
 
 NOTICES: Final = {
@@ -50,8 +53,68 @@ async def seat(request: Request) -> Response:
                 visit, activity, position, form, errors=errors, status=problem.status
             )
         return redirect(request, position.seat(activity_id, notice))
-    return await _render(
-        visit, activity, position, _DEFAULT_REMINDER, notice=notices.requested(request)
+    # An open page that fetches itself again keeps its notice, whose cookie has been used up.
+    notice = form.get("notice", "") if render.is_htmx(request) else notices.requested(request)
+    return await _render(visit, activity, position, _DEFAULT_REMINDER | dict(form), notice=notice)
+
+
+def reminder_choice(form: Mapping[str, str]) -> dict[str, str]:
+    """Return the fields of a reminder that the visitor has changed."""
+    default = _DEFAULT_REMINDER
+    return {name: form[name] for name in default if form.get(name, default[name]) != default[name]}
+
+
+@dataclass(frozen=True)
+class SeatPage:
+    """What the seats page shows of an activity's seats and of the visitor.
+
+    Attributes:
+        left: The seconds that remain of the visitor's hold.
+        due: When the visitor's reminder is due, if there is one.
+        start: The number of bookings on earlier pages of the organiser's list.
+        version: Changes with anything that the page shows, except for the countdown.
+    """
+
+    member: Member
+    occupancy: Occupancy
+    seat: Seat | None
+    left: int
+    due: datetime | None
+    reminded: bool
+    begun: bool
+    start: int
+    version: str
+
+
+async def read_seat_page(visit: Visit, name: str, activity: Activity, *, cached: bool) -> SeatPage:
+    """Read the seats page of an activity for the visitor ``name``."""
+    bookings = visit.campus.reservations.bookings
+    start_text = visit.request.query_params.get("start")
+    start = forms.number(start_text, "start", forms.CAPACITY_MAX) if start_text else 0
+    member = await bookings.require_member(name, cached=cached)
+    counts = await bookings.held_and_taken(activity.id, cached=cached)
+    holders = None
+    if visit.may_edit(activity):
+        limit = HOLDERS_PER_PAGE + 1
+        holders = await bookings.holders_checksum(activity.id, start, limit, cached=cached)
+    now = datetime.now(UTC)
+    seat = {item: Seat(state, until) for item, state, until in member.seats}.get(activity.id)
+    left = max(int((seat.until - now).total_seconds()), 0) if seat and seat.until else 0
+    due = member.reminders.get(activity.id)
+    reminded = due is not None and due <= now
+    own = (seat, left > 0, due, reminded, member.cancelled, member.changed)
+    return SeatPage(
+        member=member,
+        occupancy=Occupancy(activity.capacity, *counts),
+        seat=seat,
+        left=left,
+        due=due,
+        reminded=reminded,
+        begun=activity.starts_at <= now,
+        start=start,
+        version=fragments.activity_version(
+            activity, render.timing_of(activity), counts, holders, own
+        ),
     )
 
 
@@ -65,55 +128,50 @@ async def _render(
     errors: Mapping[str, str] | None = None,
     status: int = 200,
 ) -> Response:
-    reservations = visit.campus.reservations
-    name = visit.name or ""
-    own_seat = await reservations.seat(activity.id, name)
-    now = datetime.now(UTC)
-    left = (own_seat.until - now).total_seconds() if own_seat and own_seat.until else 0.0
-    rule = await reservations.rule(activity.id, name)
-    due = rule.due(activity.starts_at) if rule else None
-    occupancy = await reservations.occupancy(activity.id)
+    reservations, query = visit.campus.reservations, visit.request.query_params
+    # After each booking, every open page fetches itself again, so those share the caches.
+    is_update = render.is_htmx(visit.request)
+    page = await read_seat_page(visit, visit.name or "", activity, cached=is_update)
+    own_seat, free = page.seat, page.occupancy.free
+    if is_update and own_seat is None and "until" in query:  # The open page has shown a hold.
+        has_expired = forms.number(query["until"], "until") <= time.time()
+        notice = "over" if has_expired else notice
     # Another request may have made the notice untrue since the redirect.
     is_true = {
-        "held": own_seat is not None and own_seat.state == HELD and left >= 1,
+        "held": page.left > 0,
         "confirmed": own_seat is not None and own_seat.state == TAKEN,
-        "given-back": own_seat is None and occupancy.free > 0,
-        "begun": activity.starts_at <= now,
-        "full": own_seat is None and not occupancy.free,
+        "ask": own_seat is not None and own_seat.state == TAKEN,
+        "given-back": own_seat is None and free > 0,
+        "begun": page.begun,
+        "full": own_seat is None and not free,
         "hold-over": own_seat is None,
         "over": own_seat is None,
-        "reminded": due is not None and due > now,
-        "not-reminded": due is None,
+        "reminded": page.due is not None and not page.reminded,
+        "not-reminded": page.due is None,
     }
-    member = await reservations.bookings.member(name, cached=False) or Member()
+    notice = notice if is_true.get(notice) else ""
     holders = []
     if visit.may_edit(activity):
-        start = visit.request.query_params.get("start", "")
-        holders = await reservations.bookings.holders(
-            activity.id, start and forms.user_name(start, "start"), HOLDERS_PER_PAGE + 1
-        )
+        holders = await reservations.bookings.holders(activity.id, page.start, HOLDERS_PER_PAGE + 1)
+    until = str(int(own_seat.until.timestamp())) if own_seat and own_seat.until else ""
     return visit.reply(
         "seat.html",
-        cancelled=member.cancelled,
-        changed=member.changed,
+        **vars(page),
+        source=position.seat(activity.id, notice, start=query.get("start", ""), until=until),
         holders=holders[:HOLDERS_PER_PAGE],
-        next_holder=holders[-1].user_id if len(holders) > HOLDERS_PER_PAGE else None,
+        next_start=page.start + HOLDERS_PER_PAGE if len(holders) > HOLDERS_PER_PAGE else None,
+        pseudonym=visit.campus.sessions.pseudonym,
+        has_calendar=board.has_calendar(),
         status=status,
         activity=activity,
         position=position,
-        occupancy=occupancy,
-        seat=own_seat,
-        left=max(int(left), 0),
         minutes=max(round(reservations.hold_seconds / 60), 1),
-        due=due,
-        reminded=due is not None and due <= now,
-        begun=activity.starts_at <= now,
         days=DAYS,
         clock=str(render.zone()),
         draft=draft,
         errors=errors or {},
         asks=notice == "ask",
-        notice=NOTICES[notice] if is_true.get(notice) else "",
+        notice=NOTICES.get(notice, ""),
     )
 
 
@@ -162,27 +220,39 @@ def _rule(activity: Activity, form: Mapping[str, str]) -> ReminderRule:
     return rule
 
 
+@dataclass(frozen=True)
+class MySeats:
+    """What "My seats" shows. ``expired`` has the activities whose hold has run out."""
+
+    member: Member
+    reminded: list[ReminderNotice]
+    expired: list[int]
+    version: str
+
+
+async def read_my_seats(visit: Visit, name: str, *, cached: bool) -> MySeats:
+    """Read the seats and reminders of the visitor ``name``."""
+    member = await visit.campus.reservations.bookings.require_member(name, cached=cached)
+    now = datetime.now(UTC)
+    begins = {each.id: each.starts_at for each in member.listed if each.starts_at > now}
+    # Hide reminders about a start time that has since changed.
+    reminded = [each for each in member.reminded if each.starts_at == begins.get(each.activity_id)]
+    expired = [each.id for each in member.listed if each.until and each.until <= now]
+    timings = [render.timing_of(each) for each in member.listed]
+    return MySeats(member, reminded, expired, fragments.version(member, expired, timings))
+
+
 async def seats(request: Request) -> Response:
     """List the visitor's seats, pending reminders and delivered reminders."""
     visit = Visit.require(request)
-    position = ListPosition("/seats")
     if visit.name is None:
         return visit.ask_for_name("name-for-seat")
-    now = datetime.now(UTC)
-    reserved = await visit.campus.reservations.seats_of(visit.name)
-    begins = {row.id: row.starts_at for row in reserved if row.starts_at > now}
-    reminded = await visit.campus.reservations.notices(visit.name, 10)
+    page = await read_my_seats(visit, visit.name, cached=render.is_htmx(request))
     return visit.reply(
         "seats.html",
-        position=position,
-        reserved=[(row, _due(row)) for row in reserved],
-        # Hide reminders about a start time that has since changed.
-        reminded=[
-            notice for notice in reminded if notice.starts_at == begins.get(notice.activity_id)
-        ],
-        cancelled=await visit.campus.reservations.bookings.cancellations(visit.name),
-        changed=await visit.campus.reservations.bookings.changes(visit.name),
-        now=now,
+        **vars(page),
+        position=ListPosition("/seats"),
+        has_calendar=board.has_calendar(),
     )
 
 
@@ -197,10 +267,3 @@ async def dismiss(request: Request) -> Response:
             forms.path_id(request), visit.name, change_id
         )
     return redirect(request, position.url())
-
-
-def _due(row: Any) -> datetime | None:
-    """Return when the row's reminder is due, if it has one."""
-    if row.at is None:
-        return None
-    return ReminderRule(row.zone, row.days, row.at).due(row.starts_at)

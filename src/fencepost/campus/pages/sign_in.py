@@ -12,6 +12,7 @@ from starlette.responses import RedirectResponse, Response
 lazy from starlette.requests import Request
 
 from fencepost.campus.pages.board import SIGN_IN_REASONS, render_board, show_gone
+from fencepost.campus.pages.seats import reminder_choice
 from fencepost.campus.problems import Problem
 from fencepost.campus.web import forms, render
 from fencepost.campus.web.notices import NOT_DONE
@@ -89,7 +90,8 @@ async def _ask_to_repeat(visit: Visit) -> Response:
         case "activities" | "dismiss":
             target = position.url(key, anchor="new" if action == "activities" else "")
         case _:
-            target = position.form(route_path(request.scope), key if key in NOT_DONE else "")
+            notice = key if key in NOT_DONE else ""
+            target = position.form(route_path(request.scope), notice, **reminder_choice(form))
     reason = f"You are no longer signed in. {NOT_DONE.get(key, 'Nothing was changed.')}"
     status = 403 if visit.may_read else 401
     return await render_board(visit, status=status, reason=reason, next_page=target)

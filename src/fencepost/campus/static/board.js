@@ -2,6 +2,8 @@
 "use strict";
 
 const on = (name, listener) => document.addEventListener(name, listener);
+const all = (selector) => [...document.querySelectorAll(selector)];
+const PULSE_MAX = 200; // As in pulse.py.
 const offline = document.getElementById("offline");
 const notices = document.getElementById("notice");
 
@@ -26,23 +28,19 @@ function show(form, { pressed, seen, content }) {
   if (pressed === "true") form.parentElement.querySelector(".unsent")?.remove();
 }
 
+function showLike(form, current) {
+  const heart = current.querySelector(".heart");
+  show(form, {
+    pressed: heart.getAttribute("aria-pressed"),
+    seen: current.querySelector("[name=seen]").value,
+    content: [...heart.querySelectorAll("span")].map((span) => span.textContent),
+  });
+}
+
 on("htmx:oobBeforeSwap", ({ detail }) => {
   if (!detail.target.matches(".like")) return;
   detail.shouldSwap = false;
-  const heart = detail.fragment.querySelector(".heart");
-  show(detail.target, {
-    pressed: heart.getAttribute("aria-pressed"),
-    seen: detail.fragment.querySelector("[name=seen]").value,
-    content: [...heart.querySelectorAll("span")].map((span) => span.textContent),
-  });
-});
-
-// The links of a card repeat its title after one word, for screen readers.
-on("htmx:oobBeforeSwap", ({ detail: { target, fragment } }) => {
-  if (!target.matches(".about")) return;
-  for (const label of target.parentElement.querySelectorAll(".tools .hidden")) {
-    label.textContent = label.textContent.match(/^ ?\S+ /)[0] + fragment.querySelector("h2").textContent;
-  }
+  showLike(detail.target, detail.fragment);
 });
 
 // Each button sends its clicks in order. This listener runs before that of htmx.
@@ -60,6 +58,7 @@ function onClick(event) {
   heart.dataset.wanted = liked;
   heart.classList.toggle("popped", liked === 1);
   notices.querySelector(".warning:not(#outage)")?.remove();
+  delete notices.dataset.key; // An update must not bring back the note beside a heart.
   htmx.trigger("#pulse", "htmx:abort"); // Its reply would predate this click.
 }
 document.addEventListener("submit", onClick, true);
@@ -67,10 +66,12 @@ document.addEventListener("submit", onClick, true);
 on("htmx:configRequest", ({ detail }) => {
   if (clicks.has(detail.elt)) detail.parameters.liked = clicks.get(detail.elt).liked;
   if (detail.elt.id !== "pulse") return;
-  const all = (selector) => [...document.querySelectorAll(selector)];
-  detail.parameters.seen = all("[name=seen]").map((field) => field.value);
-  detail.parameters.shown = all(".about > data").map((data) => data.value);
-  detail.parameters.known = ["", ...all("[data-known]").map((form) => form.dataset.known)];
+  const cards = all("#feed > .card").slice(0, PULSE_MAX);
+  detail.parameters.seen = cards.map((card) => card.querySelector("[name=seen]").value);
+  detail.parameters.cards = cards.map((card) => card.dataset.version).join(".");
+  detail.parameters.version = detail.elt.dataset.version;
+  // A list without "Load more" is complete, so one more activity would change it.
+  detail.parameters.limit = Math.min(cards.length + (cards.length && all(".more").length ? 0 : 1), PULSE_MAX);
 });
 
 on("htmx:afterRequest", ({ detail: { elt: form, xhr } }) => {
@@ -123,12 +124,9 @@ on("htmx:afterSettle", () => {
   list?.children[index]?.querySelector("a")?.focus({ preventScroll: true });
 });
 
-// The poll reloads a seat page, which must not send a rejected form again.
-if (location.pathname.endsWith("/seat")) history.replaceState(null, "", location.href);
-
 // The history entry keeps the reader's place: how often "Load more" was used, and the first card in
 // view. Back and a reload load as much again.
-const topCard = () => [...document.querySelectorAll("#feed > .card")].find((card) => card.getBoundingClientRect().bottom > 0);
+const topCard = () => all("#feed > .card").find((card) => card.getBoundingClientRect().bottom > 0);
 let wanted = history.state?.loads ? history.state : null;
 let loads = 0;
 

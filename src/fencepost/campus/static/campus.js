@@ -21,23 +21,6 @@ if (user || here.hash.startsWith("#activity-")) {
   if (nextField) nextField.value = next;
 }
 
-// Count down from the server's remaining seconds, because the browser's clock may be wrong.
-const left = document.querySelector("[data-left]");
-if (left) {
-  const end = Date.now() + left.dataset.left * 1000;
-  const timed = left.getAttribute("role") === "timer";
-  const tick = () => {
-    const seconds = Math.ceil((end - Date.now()) / 1000);
-    if (seconds < 0) {
-      document.cookie = `campus_notice_over=1; max-age=60; path=${document.body.dataset.root || "/"}`; // See notices.py.
-      return location.replace(left.dataset.over);
-    }
-    if (timed) left.textContent = [seconds / 60, seconds % 60].map((n) => String(Math.floor(n)).padStart(2, "0")).join(":");
-    setTimeout(tick, 1000);
-  };
-  tick();
-}
-
 // In the edit form, the end follows the start until the end itself is edited. A draft and a rejected
 // form keep that fact in typed_end. The form's times have no zone, so an activity keeps its hours
 // across a change of the clocks.
@@ -96,15 +79,19 @@ document.addEventListener("discard", beginForm);
 beginForm();
 
 // A dismissed notice keeps its space. Otherwise a second click would dismiss the next one unread.
+// Only a form that posts has anything to delete on the server.
 document.addEventListener("submit", async (event) => {
   const form = event.target;
   if (!form.matches(".notice")) return;
   event.preventDefault();
-  const body = new URLSearchParams(new FormData(form));
-  const reply = await fetch(form.action, { method: "POST", body, redirect: "manual", keepalive: true }).catch(() => null);
-  if (!form.isConnected) return;
-  if (reply?.type !== "opaqueredirect") return form.submit(); // This shows the error.
-  const gap = Object.assign(document.createElement("p"), { className: "notice dismissed", textContent: "Dismissed.", tabIndex: -1 });
+  if (form.method === "post") {
+    const body = new URLSearchParams(new FormData(form));
+    const reply = await fetch(form.action, { method: "POST", body, redirect: "manual", keepalive: true }).catch(() => null);
+    if (!form.isConnected) return;
+    if (reply?.type !== "opaqueredirect") return form.submit(); // This shows the error.
+  }
+  const gap = Object.assign(document.createElement("p"), { id: form.id, className: "notice dismissed", textContent: "Dismissed.", tabIndex: -1 });
+  gap.dataset.keep = "";
   gap.style.height = `${form.offsetHeight}px`;
   const hadFocus = form.contains(document.activeElement);
   form.replaceWith(gap);

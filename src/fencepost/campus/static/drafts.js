@@ -21,7 +21,7 @@
   }
   forgetEarlierPeriods();
 
-  if (/^(created|changed)/.test(document.getElementById("notice")?.dataset.key)) {
+  if (/^(created|changed|reminded)/.test(document.getElementById("notice")?.dataset.key)) {
     sessionStorage.removeItem(sessionStorage.getItem(SENT));
     sessionStorage.removeItem(SENT);
   }
@@ -37,12 +37,13 @@
   if (!form) return;
 
   const key = PREFIX + form.dataset.draft;
-  const note = form.querySelector(".restored");
+  const note = form.querySelector(".restored"); // The choice of a reminder needs none.
   // An edit keeps the digests of what it was based on, so it still detects somebody else's change.
   const fields = [...form.querySelectorAll(".field [name], [name^=shown_], [name=typed_end]")];
   const digests = fields.filter((field) => field.type === "hidden").map((field) => [field, field.value]);
   const isRejected = "rejected" in form.dataset;
-  const isEdited = () => fields.some((field) => field.value !== field.defaultValue);
+  const original = (field) => field.defaultValue ?? field.querySelector("[selected]")?.value;
+  const isEdited = () => fields.some((field) => field.value !== original(field));
 
   function save() {
     if (!isRejected && !isEdited()) return sessionStorage.removeItem(key);
@@ -54,7 +55,7 @@
   const isOthers = draft?.user && form.dataset.user && draft.user !== form.dataset.user;
   if (draft && !isOthers && !isRejected && !isEdited()) {
     for (const field of fields) field.value = draft.values[field.name] ?? field.value;
-    note.hidden = false;
+    if (note) note.hidden = false;
     form.dataset.user ||= draft.user;
   }
   save();
@@ -68,16 +69,16 @@
 
   function discard() {
     sessionStorage.removeItem(key);
-    for (const field of fields) field.value = isRejected ? "" : field.defaultValue;
+    for (const field of fields) field.value = isRejected ? "" : original(field);
     for (const [field, value] of digests) field.value = value;
-    note.hidden = true;
+    if (note) note.hidden = true;
     for (const field of fields) field.removeAttribute("aria-invalid");
     for (const message of form.querySelectorAll("[id^=h-].wrong")) message.remove();
     form.dispatchEvent(new Event("discard", { bubbles: true }));
   }
   addEventListener("storage", (event) => event.key === SIGNED_OUT && discard());
   form.querySelector("a[data-discard]")?.addEventListener("click", discard);
-  note.querySelector("button").addEventListener("click", () => {
+  note?.querySelector("button").addEventListener("click", () => {
     discard();
     form.querySelector(".field input").focus();
   });

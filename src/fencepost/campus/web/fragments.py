@@ -11,11 +11,13 @@ import unicodedata
 from collections.abc import Hashable
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import jinja2
+import msgspec
 from markupsafe import Markup, escape
 
+lazy from fencepost.campus.domain.activities import Activity
 lazy from fencepost.likes import LikeStatus
 
 MAX_FRAGMENTS: Final = 1024  # A card has about 3 KB.
@@ -49,25 +51,16 @@ def seen(activity_id: int, status: LikeStatus | None) -> str:
     return f"{activity_id}.{int(status.liked)}.{status.count}"
 
 
-def shown(activity: Any) -> str:
-    """Encode an activity's fields, which the page sends back when it polls.
-
-    The description comes last, because "My seats" does not load it.
-    """
-    times = [time and int(time.timestamp()) for time in (activity.starts_at, activity.ends_at)]
-    facts = fingerprint((activity.title, activity.place, activity.capacity, times))
-    description = fingerprint(activity.description) if hasattr(activity, "description") else ""
-    return f"{activity.id}.{facts}{description}"
+def version(*shown: object) -> str:
+    """Return a short text that changes with these values. A page sends it back when it polls."""
+    return hashlib.sha256(msgspec.json.encode(shown)).hexdigest()[:8]
 
 
-def fingerprint(value: object) -> str:
-    """Return a short text that changes with the value's ``repr``."""
-    return hashlib.sha256(repr(value).encode()).hexdigest()[:6]
-
-
-def notice_id(notice: Any) -> str:
-    """Identify a notice of a change or a deletion. Its title can change while it is shown."""
-    return fingerprint((notice.activity_id, notice.title, getattr(notice, "change_id", "")))
+def activity_version(activity: Activity, *facts: object) -> str:
+    """Return the version of an activity and of what is shown with it. It omits the organiser's id."""
+    texts = (activity.title, activity.place, activity.description)
+    times = (activity.starts_at, activity.ends_at)
+    return version(activity.id, texts, times, activity.capacity, bool(activity.organiser), facts)
 
 
 #
@@ -105,8 +98,7 @@ def new_environment() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     environment.filters["seen"] = lambda card: seen(card.activity.id, card.status)
-    environment.filters["shown"] = shown
-    environment.filters["notice_id"] = notice_id
+    environment.filters["version"] = activity_version
     environment.filters["linkify"] = linkify
     return environment
 

@@ -43,6 +43,7 @@ HEART: Final = "heart"
 
 _COOKIE: Final = "campus_notice_"
 _TTL: Final = 60
+_CARD: Final = re.compile(r"activity-([0-9]{1,19})$")
 _IN_ADDRESS: Final = re.compile(rf"[?&]notice=([a-z-]+)|#({HEART})-")
 
 
@@ -52,9 +53,16 @@ def named_in(address: str) -> str:
     return match[1] or match[2] if match else ""
 
 
-def allow(request: Request, response: Response, key: str) -> None:
-    """Let this browser see a notice once."""
-    set_cookie(request, response, _COOKIE + key, "1", _TTL)
+def allow(request: Request, response: Response, key: str, address: str) -> None:
+    """Let this browser see a notice once. The cookie names the card that ``address`` leads to."""
+    card = _CARD.search(address)
+    set_cookie(request, response, _COOKIE + key, card[0] if card else "1", _TTL)
+
+
+def card_of(request: Request) -> int | None:
+    """Return the activity to whose card the browser scrolls. It never sends that fragment itself."""
+    card = _CARD.search(request.cookies.get(_COOKIE + requested(request), ""))
+    return int(card[1]) if card else None
 
 
 def requested(request: Request) -> str:

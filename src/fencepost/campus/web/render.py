@@ -3,7 +3,7 @@
 import contextlib
 import hashlib
 import os
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
@@ -21,6 +21,7 @@ from fencepost.campus.web.forms import named_zone
 from fencepost.campus.web.paths import root, route_path
 from fencepost.jobs.cron.expression import zone_of
 lazy from fencepost.campus.domain.activities import Activity
+lazy from fencepost.campus.domain.seats import Reservation
 lazy from fencepost.campus.problems import Problem
 lazy from fencepost.campus.service import Card
 
@@ -85,7 +86,8 @@ class Timing(NamedTuple):
     needs_year: bool
 
 
-def _timing(activity: Activity) -> Timing:
+def timing_of(activity: Activity | Reservation) -> Timing:
+    """Return how an activity's times are shown at this moment."""
     now = datetime.now(UTC)
     start, end = activity.starts_at, activity.ends_at
     return Timing(
@@ -97,33 +99,36 @@ def _timing(activity: Activity) -> Timing:
     )
 
 
+class CardFacts(NamedTuple):
+    """All that a card shows besides its activity and its likes."""
+
+    timing: Timing
+    free: int | None
+    own_seat: str | None
+    editable: bool
+    is_blocked: bool
+
+
 def _shared_cards(
     cards: Iterable[Card],
-    reserved: Mapping[int, int],
-    own_seats: Mapping[int, str],
-    may_edit: Callable[[Activity], bool],
+    facts: Mapping[int, CardFacts],
+    notes: Mapping[int | None, Markup],
     csrf: str,
     **links: Hashable,
 ) -> Markup:
     """Return the cards of a list. A loop in the template would cost more than the cards do."""
     parts: list[str] = []
     for card in cards:
-        activity = card.activity
-        timing = _timing(activity)
-        free = None
-        if activity.id in reserved and not timing.has_begun:
-            free = max(activity.capacity - reserved[activity.id], 0)
-        own = {"editable": may_edit(activity), "own_seat": own_seats.get(activity.id)}
-        parts.append(
-            fragments.shared("_card.html", csrf, card=card, timing=timing, free=free, **own | links)
-        )
+        item = card.activity.id
+        shown = facts[item]._asdict() | links
+        parts.append(fragments.shared("_card.html", csrf, card=card, note=notes.get(item), **shown))
     return Markup("\n".join(parts))  # noqa: S704
 
 
 _templates = fragments.new_environment()
 _templates.filters["local"] = _local
 _templates.filters["public_name"] = public_name
-_templates.filters["timing"] = _timing
+_templates.filters["timing"] = timing_of
 _templates.globals["shared"] = fragments.shared
 _templates.globals["shared_cards"] = _shared_cards
 _templates.globals["static"] = static_url

@@ -1,0 +1,153 @@
+"""The poll finds each change of an open page, and needs no SQL while nothing changes."""
+
+import json
+import re
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from html import unescape
+
+import pytest
+
+from campus.running import campus, eventually
+from campus.test_ends import recorded
+from campus.test_pages import HTMX, as_browser, sign_in
+from campus.test_seats import make
+from fencepost.campus.domain import bookings, catalogue, seats
+from fencepost.campus.web import render
+
+PAGES = ("/", "/?q=chess", "/likes", "/activities/13", "/activities/13/seat", "/seats")
+LISTS = {"/", "/?q=chess", "/likes", "/activities/13"}
+SEAT = {"/activities/13/seat"}
+URL = "/api/activities/13"
+RULE = {"zone": "UTC", "days": 0, "at": "00:00"}
+
+
+@pytest.fixture
+def settings(settings, monkeypatch):
+    """No entry expires, so only an invalidation can show a change."""
+    monkeypatch.setattr(bookings, "OPTIONAL_TIMEOUT", 60)
+    for name in ("COUNTS_TTL", "_MEMBER_TTL"):
+        monkeypatch.setattr(bookings, name, 6000)
+    for name in ("TTL", "BOARD_TTL"):
+        monkeypatch.setattr(catalogue, name, 6000)
+    return replace(settings, desk=False, flusher=False, hold=6000)
+
+
+@pytest.fixture
+async def api(api):
+    """Ada's browser. She likes activity 13."""
+    await make(api, starts_at=(datetime.now(UTC) + timedelta(days=2)).isoformat())
+    await api.put(f"{URL}/likes/ada")
+    await sign_in(as_browser(api))
+    return api
+
+
+def poll_of(page):
+    """Return the parameters with which board.js polls for a page."""
+    values, version = re.search(r"hx-vals='(.*?)'.*?data-version=\"(\w*)\"", page).groups()
+    cards = re.findall(r'<li class="card"[^>]* data-version="(\w+)"', page)
+    return json.loads(unescape(values)) | {
+        "seen": re.findall(r'name="seen" value="([^"]+)"', page),
+        "cards": ".".join(cards),
+        "version": version,
+        "limit": len(cards) + ('class="more"' not in page),
+    }
+
+
+async def open_pages(api):
+    return {path: poll_of((await api.get(path)).text) for path in PAGES}
+
+
+async def outdated(api, polls):
+    replies = {path: await api.get("/pulse", params=polls[path], headers=HTMX) for path in polls}
+    return {path for path in polls if "hx-trigger" in replies[path].raise_for_status().headers}
+
+
+async def test_poll_reports_exactly_the_pages_that_a_change_concerns(api):
+    soon = (datetime.now(UTC) + timedelta(hours=1)).isoformat()
+    new = {"title": "Go", "place": "Roof", "starts_at": soon, "capacity": 1}
+    for method, url, body, expected in (
+        ("PUT", f"{URL}/likes/bob", None, set()),
+        ("PUT", f"{URL}/seats/bob", None, LISTS | SEAT),
+        ("PUT", f"{URL}/seats/bob/confirmation", None, SEAT),
+        ("DELETE", "/api/users/bob", None, LISTS | SEAT),
+        ("PUT", f"{URL}/reminders/ada", RULE, SEAT | {"/seats"}),
+        ("PUT", f"{URL}/seats/ada", None, set(PAGES)),
+        ("PUT", f"{URL}/seats/ada/confirmation", None, set(PAGES)),
+        ("PATCH", URL, {"description": "Bring a clock"}, LISTS | SEAT),
+        ("POST", "/api/activities", new, {"/"}),
+        ("PATCH", "/api/activities/1", {"starts_at": soon}, {"/"}),
+        ("PATCH", URL, {"place": "Hall"}, set(PAGES)),
+        ("DELETE", URL, None, set(PAGES)),
+    ):
+        polls = await open_pages(api)
+        assert await outdated(api, polls) == set()
+        (await api.request(method, url, json=body)).raise_for_status()
+        assert await outdated(api, polls) == expected, (method, url)
+
+
+async def test_poll_finds_another_holder_of_the_same_seat(api):
+    await api.put(f"{URL}/seats/bob")
+    polls = await open_pages(api)
+    await api.delete(f"{URL}/seats/bob")
+    await api.put(f"{URL}/seats/cy")
+    assert await outdated(api, polls) == SEAT
+
+
+async def test_poll_finds_that_an_activity_has_begun(api, monkeypatch):
+    class Later(datetime):
+        @classmethod
+        def now(cls, tz=None):
+            return datetime.now(tz) + timedelta(days=3)
+
+    await api.put(f"{URL}/seats/ada")
+    polls = await open_pages(api)
+    monkeypatch.setattr(render, "datetime", Later)
+    assert await outdated(api, polls) == set(PAGES)
+
+
+@pytest.mark.parametrize("follows_jobs", [True, False], ids=["real", "control"])
+async def test_poll_finds_a_reminder_that_a_job_has_delivered(api, monkeypatch, follows_jobs):
+    monkeypatch.setattr(bookings, "_JOB_DELAY", timedelta(days=60))
+    monkeypatch.setattr(bookings, "_SHORTEST_TTL", 0.05)
+    if not follows_jobs:
+        monkeypatch.setattr(bookings, "_ttl", lambda longest, _: longest)
+    await api.put(f"{URL}/reminders/ada", json=RULE | {"days": 30})
+    polls = await open_pages(api)
+    assert await outdated(api, polls) == set()
+    await campus(api).reservations._write(seats.remind, 13)
+
+    async def is_found():
+        return await outdated(api, polls) == {"/seats"}
+
+    if follows_jobs:
+        await eventually(is_found)
+    else:
+        assert not await is_found()
+
+
+async def test_open_pages_share_one_read_of_a_new_booking(api):
+    await api.put(f"{URL}/seats/ada")
+    polls = await open_pages(api)
+    await api.put(f"{URL}/seats/bob")
+    with recorded(campus(api).engine) as first:
+        await outdated(api, polls)
+    with recorded(campus(api).engine) as later:
+        assert await outdated(api, polls) == LISTS | SEAT
+        for path in ("/", "/activities/13", "/seats"):
+            (await api.get(path, headers=HTMX)).raise_for_status()
+    assert [sql for sql, _ in first if "FROM campus_seats" in sql]
+    assert [sql for sql, _ in later if "FROM campus_" in sql] == []
+
+
+async def test_poll_leaves_a_page_alone_while_sql_fails(api):
+    polls = await open_pages(api)
+    await api.put(f"{URL}/seats/ada")
+    with campus(api).engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE campus_seats RENAME TO hidden")
+    assert await outdated(api, polls) == set()
+
+
+async def test_page_of_the_last_release_is_reloaded(api):
+    reply = await api.get("/pulse?seen=13.1.1&shown=13.abc&known=", headers=HTMX)
+    assert reply.headers["HX-Refresh"] == "true"
