@@ -157,6 +157,8 @@ def test_open_page_shows_a_move_and_a_deletion(ada, path, has):
     ada.api.patch(url, json={"starts_at": "2199-05-20T12:00Z", "place": "Cellar"})
     ada.skip_to_next_poll()
     expect(page.locator(".changed")).to_contain_text("Cellar")
+    if page.evaluate("scrollY"):  # "Confirm seat" has the focus.
+        page.get_by_role("link", name="See new notice").click()
     expect(page.locator(".changed")).to_be_in_viewport()
     expect(page.locator(".card .day")).to_have_text(re.compile("20|21"))
     expect(page.locator(".card .place")).to_have_text("Cellar")
