@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
+from unittest import mock
 
 import pytest
 import sqlalchemy as sa
@@ -308,5 +309,7 @@ def test_decorator_above_cached_is_not_skipped(cache, monkeypatch, is_control):
     refusal = pytest.raises(Refused, match="call the function in a loop")
     with contextlib.nullcontext() if is_control else refusal:
         assert invoice.many([1, 2]) == [1, 2]
+    with mock.patch.object(inner, "many"):
+        assert inner.many([1, 2]) != [1, 2]
     assert inner.many([1, 2]) == [1, 2]
     assert invoice.key(1) == inner.key(1)

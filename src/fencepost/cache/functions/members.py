@@ -10,14 +10,24 @@ from typing import Any, Never
 from fencepost.errors import Refused
 
 
+class _ForCopy(str):
+    """A name that ``keys()`` has listed. ``mock.patch`` asks with its own, and must get the original."""
+
+    __slots__ = ()
+
+
 class Members(dict[str, Any]):
     """The attributes of a cached function. In a copy of them, ``many`` raises."""
 
     def __iter__(self) -> Iterator[str]:
-        return super().__iter__()  # With the inherited method, a copy would skip __getitem__().
+        return super().__iter__()  # With the inherited method, a copy would skip the next two.
+
+    def keys(self) -> Any:
+        """Return the names, for a copy."""
+        return [_ForCopy(name) if name == "many" else name for name in self]
 
     def __getitem__(self, name: str) -> Any:
-        return _refuse_many if name == "many" else super().__getitem__(name)
+        return _refuse_many if type(name) is _ForCopy else super().__getitem__(name)
 
 
 def _refuse_many(*_: object, **__: object) -> Never:
