@@ -66,7 +66,8 @@ def _guard(model: Any) -> list[str]:
     _wrap(model, "refresh_from_db", _refresh_from_db)
     for table in _tables(model):
         for link in filter(None, table._meta.parents.values()):
-            _guard_parent(getattr(table, link.name))
+            if hasattr(descriptor := getattr(table, link.name), "get_object"):  # Or it is replaced.
+                _guard_parent(descriptor)
     return [table._meta.pk.attname for table in _tables(model)]
 
 

@@ -106,9 +106,7 @@ class _Pickler(pickle.Pickler):
         if issubclass(kind := type(value), self._model):
             self.models.add(kind)
             if id(value) in self._hidden:
-                names = django_copies.key_names(kind)
-                keys = [getattr(value, name) for name in names]
-                return kind.from_db, (value._state.db, names, keys)  # noqa: SLF001
+                return _only_key(value).__reduce__()
             self.instances.append(value)
         elif issubclass(kind, self._queryset):
             if not undocumented.has_run(value):
@@ -123,6 +121,16 @@ class _Pickler(pickle.Pickler):
 
     def _reduce_queryset(self, _: Any) -> Any:
         return NotImplemented
+
+
+def _only_key(instance: Any) -> Any:
+    """Return an instance whose other fields are deferred. Its constructor would read some of them."""
+    stub = object.__new__(type(instance))
+    vars(stub).update({name: getattr(instance, name) for name in django_copies.key_names(stub)})
+    stub._state = state = type(instance._state)()  # noqa: SLF001
+    state.db = instance._state.db  # noqa: SLF001
+    state.adding = False
+    return stub
 
 
 class _ResultsOnly(_Pickler):

@@ -309,9 +309,11 @@ def test_queryset_stores_only_the_key_of_an_instance_in_its_query(shop, native, 
     assert [*copy] == [*copy.filter(name="Lamp")] == [{"name": "Lamp"}]
 
 
-def test_empty_queryset_of_a_relation_can_run_again(shop, native):
+def test_empty_queryset_of_a_relation_can_run_again(shop, native, monkeypatch):
     brand = shop.Brand.objects.create(name="New")
-    copy = hit_of(native, brand.products.all)
+    with monkeypatch.context() as patch:  # A constructor may read a deferred field.
+        patch.setattr(shop.Brand, "__init__", pytest.fail)
+        copy = hit_of(native, brand.products.all)
     brand.products.create(name="Desk")
     assert ([*copy], copy.all().get().brand.name) == ([], "New")
 
