@@ -35,7 +35,7 @@ def queued_mailers() -> dict[str | None, Mapping[str, Any]]:
     if (configured := mailers()) is None:
         # Django 6.1 warns about each use of this setting, even if it has its default.
         is_set = settings.is_overridden("EMAIL_BACKEND")
-        return {None: {}} if is_set and settings.EMAIL_BACKEND == _BACKEND else {}
+        return {None: {}} if is_set and is_fencepost_backend(settings.EMAIL_BACKEND) else {}
     return {
         alias: config.get("OPTIONS", {})
         for alias, config in configured.items()
@@ -68,14 +68,14 @@ def limits() -> dict[str, Any]:
 def task_backends() -> list[Any]:
     """Return fencepost's task backends, with "default" first."""
     try:  # Error reports must also work without a task framework.
-        from fencepost.integrations.django.tasks import FencepostBackend, framework
+        from fencepost.integrations.django.tasks import framework
     except ImproperlyConfigured as error:
         raise NoTaskBackend(str(error)) from error
 
-    aliases = sorted(framework.task_backends, key=lambda alias: alias != "default")
-    backends = [framework.task_backends[alias] for alias in aliases]
-    if own := [backend for backend in backends if isinstance(backend, FencepostBackend)]:
-        return own
+    configured = framework.task_backends.settings
+    aliases = [alias for alias in configured if is_fencepost_backend(configured[alias]["BACKEND"])]
+    if aliases := sorted(aliases, key=lambda alias: alias != "default"):
+        return [framework.task_backends[alias] for alias in aliases]
     raise NoTaskBackend("TASKS has no FencepostBackend")
 
 

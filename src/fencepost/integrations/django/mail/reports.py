@@ -3,14 +3,12 @@
 import contextlib
 from dataclasses import dataclass, field
 from email.utils import parseaddr
-from typing import Any, Final
+from typing import Any
 
 from django.utils.encoding import punycode
 
 from fencepost.integrations.django.mail import sealing
 from fencepost.integrations.django.mail.outgoing import Outgoing
-
-_TASK: Final = "fencepost.integrations.django.mail.delivery.deliver"
 
 
 @dataclass(frozen=True)
@@ -34,7 +32,11 @@ def delivery_report(task_result: Any) -> DeliveryReport | None:
     Call it in a receiver of Django's ``task_finished``. If an SMTP server treats a mail's recipients
     differently, the mail has several tasks, and each reports its own recipients.
     """
-    if task_result.task.module_path != _TASK or not task_result.is_finished:
+    from fencepost.jobs.encoding.record import (
+        MAIL_TASK,  # Only a site with tasks needs that package.
+    )
+
+    if task_result.task.module_path != MAIL_TASK or not task_result.is_finished:
         return None
     outgoing: Outgoing = sealing.unseal(task_result.args[1])
     is_delivered = task_result.status == "SUCCESSFUL"
