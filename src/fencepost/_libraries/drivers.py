@@ -17,6 +17,8 @@ def mysql_connector_autocommit(driver: Any) -> bool:
 def has_transaction(driver: Any) -> bool | None:
     """Return whether the server's last reply has shown an open transaction, or None if unknown."""
     try:
+        if hasattr(driver, "pgconn"):  # psycopg, whose `info` builds an object at each use.
+            return _LIBPQ_STATES[driver.pgconn.transaction_status]
         if hasattr(driver, "is_in_transaction"):  # asyncpg
             return None if driver.is_closed() else bool(driver.is_in_transaction())
         if hasattr(driver, "in_transaction"):  # SQLite and mysql-connector

@@ -64,8 +64,11 @@ def find_unreadable(connection: Connection, tables: LikeTables) -> Unreadable | 
 def _find_incomparable(connection: Connection, tables: LikeTables) -> Unreadable | None:
     """Find an id column whose type differs from its declaration, as only PostgreSQL minds."""
     conditions = {f"{tables.like_item} with {tables.item}": tables.of_item}
-    for column in (tables.item, tables.like_item, tables.like_user):
-        conditions[f"{column} with an id"] = column == bindparam(None, None, type_=column.type)
+    columns = [(tables.item, tables.item_ids), (tables.like_item, tables.item_ids)]
+    for column, ids in (*columns, (tables.like_user, tables.user_ids)):
+        # psycopg2 sends no type, so only a number shows one. No text fits every column.
+        sample = 1 if ids.integers else None
+        conditions[f"{column} with an id"] = column == bindparam(None, sample, type_=column.type)
     for compared, condition in conditions.items():
         error = _rejection(connection, select(literal_column("1")).where(condition))
         if error is not None and failures.sqlstate(error) == _UNDEFINED_OPERATOR:
