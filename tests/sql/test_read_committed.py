@@ -74,3 +74,15 @@ def test_isolation_level_shows_no_open_write_and_waits_for_none(
     else:
         assert read_committed(engine, numbers) == [1]
     engine.dispose()
+
+
+@pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
+def test_setting_of_a_statements_listener_lasts_until_its_query(database_url):
+    engine = sa.create_engine(database_url, poolclass=sa.NullPool)
+
+    @sa.event.listens_for(engine, "before_cursor_execute")
+    def set_tenant(connection, cursor, *_):
+        cursor.execute("SELECT set_config('app.tenant', 'acme', true)")
+
+    query = sa.text("SELECT current_setting('app.tenant', true)")
+    assert read_committed(engine, lambda connection: connection.scalar(query)) == "acme"

@@ -28,6 +28,7 @@ from fencepost.sql.connections import engines
 type Work[T] = Callable[[Connection], T]
 type _Run[T] = Callable[[Connection, Work[T]], T]
 type _AsyncWork[T] = Callable[[AsyncConnection], Awaitable[T]]
+_STATEMENT_EVENTS: Final = ("before_execute", "before_cursor_execute")
 _TRIES: Final = 4
 _CANCEL_GRACE: Final = 1.0  # Seconds in which a cancelled SQLite transaction may end by itself.
 _BACKOFF: Final = Backoff(0.01, 0.2)
@@ -204,6 +205,9 @@ def discarding_if_read_only(connection: Connection) -> Iterator[None]:
 
 def _run_queries[T](connection: Connection, work: Work[T]) -> T:
     if connection.dialect.name == "postgresql":
+        # Such a listener may choose the tenant with a setting that lasts for one transaction.
+        if undocumented.has_application_listeners(connection, *_STATEMENT_EVENTS):
+            return in_bare_transaction(connection, work)
         return _run_autocommit(connection, work)
     if dialects.has_plain_reads(connection):
         return work(connection)
@@ -268,7 +272,7 @@ def _needs_transaction(connection: Connection) -> bool:
     # prepared statements has no such pooler.
     keeps_statements = drivers.keeps_prepared_statements(connection.connection)
     return not keeps_statements or undocumented.has_application_listeners(
-        connection, "before_execute", "before_cursor_execute"
+        connection, *_STATEMENT_EVENTS
     )
 
 

@@ -16,6 +16,7 @@ from fencepost import Refused
 from fencepost.integrations.django.checks import check_settings
 from fencepost.integrations.django.db.database import get_engine
 from fencepost.integrations.django.likes import get_likes, store_of
+from fencepost.integrations.django.orm.like_settings import LikeSettings
 from fencepost.likes.sql.checks import access, audit
 from integrations.django_project.like_site import on_every_database, on_sqlite
 from integrations.django_project.likes.test_reactions import OPTIONS, model, site, table_notes
@@ -200,3 +201,17 @@ def test_entry_of_overridden_settings_does_not_collide(keeps_first):
         collides = pytest.raises(Refused, match="can write the same row")
         with collides if keeps_first else contextlib.nullcontext():
             get_likes("others").check()
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("where", "is_unique"), [({"name": "👍"}, True), ({"changed": None}, False)]
+)
+def test_key_does_not_make_rows_unique_that_have_null_in_it(
+    site, declare, monkeypatch, where, is_unique
+):
+    site.start("emoji")
+    key = ("answer", "user", *where)
+    monkeypatch.setattr(model("Emoji")._meta, "unique_together", [key])
+    declare(qa={"MODEL": "qa.Emoji", "ITEM": "answer", "COUNT": None, "WHERE": where})
+    assert LikeSettings("qa").is_unique == is_unique

@@ -9,6 +9,7 @@ import msgspec
 import sqlalchemy as sa
 
 from fencepost._core.iterables import grouped
+from fencepost.errors import Refused
 from fencepost.journal.protocol import ShardId
 from fencepost.likes import store
 from fencepost.likes.pending import State, has, states_of
@@ -246,7 +247,8 @@ class Reads:
         lists = [(request[0], request[1], store.kind_in(request)) for request in requests]
         tables, pages = self._tables, None
         if isinstance(requests, CountedRequests):
-            pages = from_all_rows(connection, tables, lists, requests.rows)
+            with contextlib.suppress(Refused):  # A row that no list needs may have an invalid time.
+                pages = from_all_rows(connection, tables, lists, requests.rows)
         if pages is None:
             pages = first_likers(connection, tables, lists, has_arrays=self.postgres is not None)
         pairs = dict.fromkeys((request[0], user) for request in requests for user in request[2])
