@@ -323,3 +323,11 @@ def test_cache_page_shows_how_to_delete_a_key_of_djangos_cache(http, capsys, key
     get_client().cache("native").set(key, 1)
     page = http.get(f"{ROOT}cache", {"name": "native", "key": key}).text
     assert ("covers only" in page, "actions/invalidate" in page) == (False, True)
+
+
+def test_action_runs_although_the_log_cannot_be_written(http, work, caplog):
+    dead_task(work)
+    connection.cursor().execute("DROP TABLE django_admin_log")
+    assert http.post(f"{ROOT}actions/pause?name=default").status_code == 303
+    assert get_client().jobs("default").count().paused
+    assert "of 'ann' is missing from the admin's log" in caplog.text

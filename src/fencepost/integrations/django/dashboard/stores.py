@@ -53,13 +53,22 @@ class AdminLog:
 
     def begin(self, title: str, details: str, *, deletes: bool) -> Callable[[str], None]:
         """Record an action of the visitor, and return a function that replaces its details."""
-        entry = LogEntry.objects.create(
-            user_id=self._user.pk,
-            content_type=ContentType.objects.get_for_model(Dashboard),
-            object_repr=title[:_MAX_TITLE],
-            action_flag=DELETION if deletes else CHANGE,
-            change_message=details,
-        )
+        try:
+            entry = LogEntry.objects.create(
+                user_id=self._user.pk,
+                content_type_id=ContentType.objects.get_for_model(Dashboard).pk,
+                object_repr=title[:_MAX_TITLE],
+                action_flag=DELETION if deletes else CHANGE,
+                change_message=details,
+            )
+        except db.Error as error:  # Staff must be able to pause a queue while the database fails.
+            log.warning(
+                "the action %r of %r is missing from the admin's log: %s",
+                title,
+                self._user.get_username(),
+                printable(error),
+            )
+            return lambda _: None
 
         def replace(details: str) -> None:
             try:
