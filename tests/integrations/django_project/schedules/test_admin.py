@@ -5,6 +5,7 @@ from datetime import timedelta
 
 import pytest
 from django.conf import settings
+from django.db import DatabaseError, connection
 from django.utils import timezone
 from playwright.sync_api import expect
 
@@ -119,3 +120,20 @@ def test_pages_show_an_overdue_row_and_work_without_the_server(app, configure, t
     assert "A run has been due for 3 h" in http.get(ROOT).text
     page = http.post(f"{ROOT}{row.pk}/run/", follow=True).text
     assert ("was not run" in page, "Unknown (id" in page) == (True, True)
+
+
+def test_editor_cannot_rename_a_row(app):
+    row = app.add()
+    response = staff("ann", "change_schedule").post(f"{ROOT}{row.pk}/change/", FORM | {"name": "x"})
+    assert (errors(response), app.rows.values_list("name", "cron").get()) == (
+        {},
+        ("report", FORM["cron"]),
+    )
+
+
+def test_run_now_sends_nothing_that_the_log_cannot_record(app):
+    row, http = app.add(), staff("ann", "change_schedule")
+    connection.cursor().execute("DROP TABLE django_admin_log")
+    with pytest.raises(DatabaseError):
+        http.post(f"{ROOT}{row.pk}/run/")
+    assert app.work() == []

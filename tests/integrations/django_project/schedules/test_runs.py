@@ -56,6 +56,13 @@ def test_two_workers_at_once_run_a_row_once(app, monkeypatch, protected):
         give_each_send_a_new_id(app, monkeypatch)
     send, both_have_read = app.runs.send, threading.Barrier(2, timeout=TIMEOUT)
     first_has_sent, first_run_is_done = threading.Event(), threading.Event()
+    read, one_reader = app.scheduler._read_unless_locked, threading.Lock()
+
+    def read_in_turn(pk):
+        with one_reader:  # Otherwise one worker could skip the row while the other reads it.
+            return read(pk)
+
+    monkeypatch.setattr(app.scheduler, "_read_unless_locked", read_in_turn)
 
     def send_in_turn(*args):
         if both_have_read.wait():
@@ -290,3 +297,25 @@ def test_migration_matches_the_model(app):
     output = io.StringIO()
     call_command("makemigrations", "fencepost_schedules", dry_run=True, stdout=output)
     assert "No changes detected" in output.getvalue()
+
+
+@pytest.mark.parametrize("database_url", ["postgres", "mariadb"], indirect=True)
+def test_row_of_an_open_transaction_holds_up_no_other(app):
+    locked, due = app.add("locked"), app.add("free").next_run
+
+    def check():
+        try:
+            return app.run_due(due)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1) as thread, transaction.atomic():
+        app.rows.filter(pk=locked.pk).update(args=["changed"])
+        assert thread.submit(check).result(TIMEOUT) == 1
+    assert app.tick(due) == ["changed", "free"]
+
+
+@on_sqlite
+def test_argument_that_no_database_stores_is_refused(app):
+    with pytest.raises(ValidationError, match="JSON"):
+        app.add(args=[float("nan")])

@@ -12,7 +12,7 @@ from django.urls import path, reverse, reverse_lazy
 from django.utils.html import format_html, format_html_join
 from django.views.decorators.http import require_safe
 
-from fencepost.errors import FencepostError, OutcomeUnknown
+from fencepost.errors import OutcomeUnknown
 from fencepost.integrations.django.schedules import runs, timing
 from fencepost.integrations.django.schedules.forms import CALL_FIELDS, ScheduleForm
 from fencepost.integrations.django.schedules.models import Schedule
@@ -31,7 +31,7 @@ _OVERDUE: Final = timedelta(minutes=3)
 class ScheduleAdmin(admin.ModelAdmin):
     """The pages of schedules. Register it with ``Schedule`` on an ``AdminSite`` of your own.
 
-    Only superusers can add a row, or change its task and its arguments.
+    Only superusers can add a row, or change its name, its task and its arguments.
     """
 
     form = ScheduleForm
@@ -70,7 +70,8 @@ class ScheduleAdmin(admin.ModelAdmin):
 
     def get_readonly_fields(self, request: Any, obj: Any = None) -> tuple[str, ...]:
         """Return the fields that the user cannot change."""
-        return ("next_runs", *_HISTORY, *(() if _is_superuser(request) else CALL_FIELDS))
+        # The site's code finds a row by its name, and would add a second one after a rename.
+        return ("next_runs", *_HISTORY, *(() if _is_superuser(request) else ("name", *CALL_FIELDS)))
 
     def get_fieldsets(self, request: Any, obj: Any = None) -> list[Any]:
         """Return the sections of the form. A new row has no history."""
@@ -121,7 +122,7 @@ class ScheduleAdmin(admin.ModelAdmin):
             result = row.find_task().get_backend().get_result(row.last_result_id)
         except exceptions.TaskResultDoesNotExist:
             status = "No longer stored"
-        except FencepostError, ValidationError, ImportError, NotImplementedError:
+        except Exception:
             status = "Unknown"  # The page must still open, so that staff can disable the row.
         else:
             status = result.status.label
@@ -148,22 +149,26 @@ class ScheduleAdmin(admin.ModelAdmin):
         return HttpResponseRedirect(self._url("change", row.pk))
 
     def _run(self, request: Any, row: Schedule) -> None:
+        # If the database fails, it must do so before the task is sent.
+        entry = self.log_change(request, row, "Requested a run, which was not confirmed.")
         try:
             was_sent = runs.run_now(row)
         except OutcomeUnknown as error:
-            self.log_change(request, row, "Requested a run, which was not confirmed.")
             text = f"“{row}” may run, but the server has not confirmed it: {error}"
             self.message_user(request, text, messages.ERROR)
         except db.Error:
             raise
         except Exception as error:  # The key of a task's limit can raise anything.
+            entry.delete()
             text = f"“{row}” was not run: {runs.describe(error)}"
             self.message_user(request, text, messages.ERROR)
         else:
             if was_sent:
-                self.log_change(request, row, "Ran it now.")
+                entry.change_message = "Ran it now."
+                entry.save(update_fields=["change_message"])
                 self.message_user(request, f"A run of “{row}” was enqueued.", messages.SUCCESS)
             else:
+                entry.delete()
                 text = f"“{row}” was not run, because its previous run has not finished."
                 self.message_user(request, text, messages.WARNING)
 

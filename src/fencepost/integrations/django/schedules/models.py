@@ -84,7 +84,9 @@ class Schedule(models.Model):
             super().save(using=using, update_fields=update_fields, **options)
             return
         if update_fields is None:
-            update_fields = set(_EDITABLE) - self.get_deferred_fields()
+            fields = self._meta.concrete_fields  # A subclass may have more.
+            own = {field.attname for field in fields if not (field.primary_key or field.generated)}
+            update_fields = own - self.get_deferred_fields()
         edited = set(update_fields) - set(_STATE)
         if not stored.enabled:  # After update(), it may still have the time of a past run.
             stored.next_run = None

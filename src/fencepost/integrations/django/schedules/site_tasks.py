@@ -1,6 +1,7 @@
 """Find the tasks that a schedule may run. fencepost's own are never among them."""
 
 import contextlib
+import json
 import sys
 from typing import Any
 
@@ -9,7 +10,6 @@ from django.core.exceptions import ValidationError
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from fencepost._core.text import brief
-from fencepost.errors import Refused
 from fencepost.integrations.django.tasks.backend import defined_paths
 from fencepost.integrations.django.tasks.framework import base
 from fencepost.integrations.django.tasks.runner import check_arguments
@@ -22,7 +22,8 @@ def paths() -> list[str]:
     candidates = set(defined_paths())
     for app in apps.get_app_configs():  # Other backends keep no list.
         members = getattr(sys.modules.get(f"{app.name}.tasks"), "__dict__", {}).values()
-        candidates.update(each.module_path for each in members if isinstance(each, base.Task))
+        # isinstance() would evaluate a lazy object.
+        candidates.update(each.module_path for each in members if issubclass(type(each), base.Task))
     found = []
     for path in sorted(candidates):
         with contextlib.suppress(ValidationError):
@@ -40,8 +41,9 @@ def find(path: str, args: object, kwargs: object) -> Any:
         problem = f'Write names and values, such as {{"days": 30}}; got {brief(kwargs)}.'
         raise ValidationError({"kwargs": problem})
     try:
+        json.dumps([args, kwargs], allow_nan=False, default=str)  # No database stores NaN as JSON.
         check_arguments(task, args, kwargs)
-    except Refused as error:
+    except ValueError as error:
         raise ValidationError({"kwargs" if kwargs and not args else "args": str(error)}) from None
     return task
 

@@ -9,10 +9,11 @@ so any number of workers may do this at once.
 import hashlib
 import logging
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, cast
 
 from django import db
 from django.core.exceptions import ValidationError
+from django.db import transaction
 
 from fencepost._core.port import run_sync
 from fencepost.errors import OutcomeUnknown, Unavailable
@@ -42,9 +43,18 @@ def run_due(now: datetime | None = None) -> int:
     sent = 0
     for pk in selected:
         # Staff may have changed or deleted the row while the earlier ones were sent.
-        if row := runs.all_rows().filter(pk=pk).first():
+        if row := _read_unless_locked(pk):
             sent += _process(row, moment)
     return sent
+
+
+def _read_unless_locked(pk: int) -> Schedule | None:
+    """Read a row. Waiting for one that a long transaction has changed would hold up all others."""
+    rows = runs.all_rows().filter(pk=pk)
+    if not db.connections[rows.db].features.has_select_for_update_skip_locked:
+        return cast("Schedule | None", rows.first())
+    with transaction.atomic(rows.db):
+        return cast("Schedule | None", rows.select_for_update(skip_locked=True).first())
 
 
 def _needs_work(row: Schedule, now: datetime) -> bool:
