@@ -16,13 +16,13 @@ from fencepost._core.aio import clock
 from fencepost._core.outage import with_fallback
 from fencepost._core.port import run_sync
 from fencepost._core.validate import Duration, Key
-from fencepost.errors import FencepostError, Refused
+from fencepost.errors import FencepostError, LockTimeout, Refused
 from fencepost.lock.base import LockBase
 from fencepost.lock.lease.block import AsyncBlock, Releasable, SyncBlock
 from fencepost.lock.lease.scope import Scope
 from fencepost.lock.lease.state import AsyncLease, Lease, LeaseState
 from fencepost.lock.manager import AsyncManager, Manager, OpenBlocks, SyncManager
-from fencepost.lock.transactions import NoneIfHeld
+from fencepost.lock.transactions import report_skip
 
 
 def ordered(names: Iterable[Key]) -> list[str]:
@@ -192,9 +192,11 @@ class AsyncLocks(_Locks[AsyncLeases], AsyncManager[AsyncLeases]):
 
     async def try_acquire(self) -> AsyncLeases | None:
         """Acquire every lock without waiting, or return None if any is not free."""
-        with NoneIfHeld():
+        try:
             return await self.acquire(wait=0)
-        return None
+        except LockTimeout as error:
+            report_skip(error)
+            return None
 
 
 class Locks(_Locks[Leases], SyncManager[Leases]):
@@ -219,6 +221,8 @@ class Locks(_Locks[Leases], SyncManager[Leases]):
 
     def try_acquire(self) -> Leases | None:
         """Acquire every lock without waiting, or return None if any is not free."""
-        with NoneIfHeld():
+        try:
             return self.acquire(wait=0)
-        return None
+        except LockTimeout as error:
+            report_skip(error)
+            return None
