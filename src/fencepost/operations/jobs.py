@@ -151,7 +151,7 @@ async def make_ready(
 def _expiry_follows_due_time(record: bytes | None, status: JobStatus) -> bool:
     body = unpack_for_display(record) if record else None
     metadata = body.metadata if body and body.metadata else Metadata()
-    if metadata.deadline and metadata.deadline[0] == status.counts.tries:
+    if metadata.deadline and metadata.deadline.tries == status.counts.tries:
         return False
     return metadata.expires.startswith("+")
 

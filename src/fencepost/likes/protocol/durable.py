@@ -393,10 +393,13 @@ def classify(flush: FlushedBatch, item: str, user: str, version: str) -> Decisio
         return Outcome.LOCKED, f"another transaction holds a lock that it needs. {LOCK_ADVICE}"
     if entry is None:
         return _ABSENT if flush.journals[item].whole else _LATER, ""
-    if entry != version and read_entry(entry)[1] < read_entry(version)[1]:
-        return _ABSENT, ""  # The entry is older, so the caller's change was lost.
-    if entry != version and not overrides(read_entry(entry)[0], read_entry(version)[0]):
-        return _ABSENT, ""  # The caller's change had left the journal before this one came.
+    if entry != version:
+        saved_change, saved_version = read_entry(entry)
+        own_change, own_version = read_entry(version)
+        if saved_version < own_version:
+            return _ABSENT, ""  # The entry is older, so the caller's change was lost.
+        if not overrides(saved_change, own_change):
+            return _ABSENT, ""  # The caller's change had left the journal before this one came.
     for poison in done.poison:
         if store.item_key(poison.item) == item and store.user_key(poison.user) == user:
             waiting = Outcome.RETRY if done.retry == "grace" else Outcome.UNKNOWN
@@ -418,6 +421,8 @@ async def read_row(io: Port, shard: Shard, request: ChangeRequest, version: str)
         dead_letters = await io.call(store.poison, shard.shard_id, 1, pair) if version else ()
     except FencepostError as error:
         return Outcome.UNKNOWN, str(error)
-    if dead_letters and dead_letters[0].version >= read_entry(version)[1]:
-        return Outcome.REFUSED, dead_letters[0].reason
+    if dead_letters:
+        _, own_version = read_entry(version)
+        if dead_letters[0].version >= own_version:
+            return Outcome.REFUSED, dead_letters[0].reason
     return Outcome.MISMATCH, ""

@@ -140,8 +140,10 @@ class RowWriter:
         if arrays is not None:
             return arrays.remove(connection, likes)
         if self._reads.sqlite is not None and not marks and self._tables.kinds is None:
-            with contextlib.suppress(NotEncodable):
+            try:
                 return self._reads.sqlite.delete(connection, likes)
+            except NotEncodable:
+                pass  # The plain SQL below takes any value.
         rows = [_parameters(like) | _computed(marks) for like in likes]
         return idle.execute_many(connection, self._removal.where(self._same_like), rows)
 
@@ -185,8 +187,10 @@ class RowWriter:
         if arrays is not None:
             return arrays.insert(connection, new)
         if self._reads.sqlite is not None and not self._tables.has_python_defaults:
-            with contextlib.suppress(NotEncodable):
+            try:
                 return self._reads.sqlite.insert(connection, new)
+            except NotEncodable:
+                pass  # The plain SQL below takes any value.
         rows = self._rows(connection, new)
         if connection.dialect.driver == "psycopg" and self._may_merge(connection, len(rows)):
             # With RETURNING, SQLAlchemy puts many rows into each statement.
@@ -201,8 +205,10 @@ class RowWriter:
         if counts is None or not (deltas := self._tables.deltas(added, removed)):
             return {}
         if batches := self._reads.sqlite or self._reads.postgres:
-            with contextlib.suppress(NotEncodable):
+            try:
                 return counts.moved(batches.read_counts(connection, counts, [*deltas]), deltas)
+            except NotEncodable:
+                pass  # The plain SQL below takes any value.
         return counts.moved(counts.read(connection, deltas), deltas)
 
     def _write_counts(self, connection: sa.Connection, numbers: Numbers) -> None:
@@ -212,9 +218,11 @@ class RowWriter:
         # One statement for all items cannot compute an on-update value for each.
         batches = self._reads.sqlite or self._reads.postgres
         if batches is not None and not counts.has_python_onupdate:
-            with contextlib.suppress(NotEncodable):
+            try:
                 batches.write_counts(connection, counts, numbers)
                 return
+            except NotEncodable:
+                pass  # The plain SQL below takes any value.
         counts.write(connection, numbers)
 
 
