@@ -15,6 +15,7 @@ from fencepost.campus.domain import booking_tables, detail_tables, end_tables, p
 from fencepost.campus.health import SCHEMAS
 from fencepost.doctor.database import check_database
 from fencepost.sql import migrations
+from support.revisions import later_release
 
 
 def test_revisions_produce_the_declared_tables(each_database):
@@ -97,6 +98,20 @@ async def test_health_check_fails_while_the_schema_is_unusable(each_database):
             with campus(api).engine.begin() as connection:
                 connection.exec_driver_sql(template.format(bad, good))
             await eventually(healthy)
+
+
+async def test_campus_accepts_an_additive_revision_but_does_not_copy_it(settings, tmp_path):
+    settings = replace(settings, desk=False, flusher=False)
+    later = later_release(tables.SCHEMA, tmp_path, "activities", additive=[True])
+    async with open_app(settings) as api:
+        migrations.upgrade(campus(api).engine, later)
+        assert (await api.get("/healthz")).is_success
+    async with open_app(settings) as api:
+        url = f"/api/activities/{await make(api, title='Dance')}"
+        assert (await api.get(url)).json()["title"] == "Dance"
+    target = f"postgresql+psycopg:///none?host={tmp_path}"  # The refusal precedes any connect.
+    result = await command("db", "copy", target, "--data", settings.data)
+    assert "would copy only a part" in result.output
 
 
 async def record_statements(api):

@@ -13,9 +13,11 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from fencepost import ConfigMismatch, Refused, Unavailable
+from fencepost.doctor.database import check_database
 from fencepost.sql import fence, gate, guards, migrations
 from fencepost.sql.migrations import runner
 from support import preloaded
+from support.revisions import later_release
 from support.servers.databases import async_url
 
 SCHEMAS = (fence.SCHEMA, gate.SCHEMA, guards.SCHEMA)
@@ -62,6 +64,63 @@ def test_newer_revision_is_rejected_before_anything_changes(engine):
         with pytest.raises(ConfigMismatch, match="9999"):
             upgrade(engine, *SCHEMAS)
     assert inspect(engine).get_table_names() == before
+
+
+def test_additive_revisions_of_a_later_release_are_accepted(engine, database_url, tmp_path):
+    guards.create_tables(engine)
+    assert claim(engine, "before")
+    later = later_release(guards.SCHEMA, tmp_path, "fencepost_done", additive=[True, True])
+    migrations.upgrade(engine, later)
+    guards.create_tables(engine)
+    assert migrations.upgrade_sql(engine, guards.SCHEMA) == ""
+    assert is_current(engine, [guards.SCHEMA, later])
+    assert (claim(engine, "before"), claim(engine, "after")) == (False, True)
+    [finding] = [each for each in check_database(database_url) if "The guards tables" in each.text]
+    assert (finding.level, later.revisions[-1] in finding.text) == ("ok", True)
+
+
+@pytest.mark.parametrize("additive", [[False], [True, False], [False, True]], ids=str)
+def test_control_one_revision_that_is_not_additive_is_rejected(engine, tmp_path, additive):
+    guards.create_tables(engine)
+    migrations.upgrade(engine, later_release(guards.SCHEMA, tmp_path, "fencepost_done", additive))
+    with pytest.raises(ConfigMismatch, match="upgrade fencepost"):
+        guards.create_tables(engine)
+
+
+def test_each_release_judges_only_the_revisions_that_it_lacks(engine, tmp_path):
+    steps = [True, False, True]
+    first, second, third = (
+        later_release(guards.SCHEMA, tmp_path / str(count), "fencepost_done", steps[:count])
+        for count in (1, 2, 3)
+    )
+    for release in (first, second, third):
+        migrations.upgrade(engine, release)
+    assert is_current(engine, [second, third])
+    with pytest.raises(ConfigMismatch):
+        migrations.upgrade(engine, first)
+
+
+def test_dropped_table_of_a_later_release_is_left_to_that_release(engine, tmp_path):
+    later = later_release(guards.SCHEMA, tmp_path, "fencepost_done", additive=[True])
+    migrations.upgrade(engine, later)
+    guards.done.drop(engine)
+    with pytest.raises(ConfigMismatch):
+        migrations.upgrade(engine, guards.SCHEMA)
+    migrations.upgrade(engine, later)
+    assert is_current(engine, [guards.SCHEMA, later])
+
+
+@pytest.mark.parametrize("start", ["empty", "this release", "dropped table"])
+def test_sql_script_records_additive_revisions(engine, tmp_path, start):
+    later = later_release(guards.SCHEMA, tmp_path, "fencepost_done", additive=[True, True])
+    if start == "this release":
+        migrations.upgrade(engine, guards.SCHEMA)
+    elif start == "dropped table":
+        migrations.upgrade(engine, later)
+        guards.done.drop(engine)
+    script = migrations.upgrade_sql(engine, later)
+    run(engine.execution_options(isolation_level="AUTOCOMMIT"), *script.split(";")[:-1])
+    assert is_current(engine, [guards.SCHEMA, later])
 
 
 def test_unrelated_table_of_the_same_name_is_reported(engine):
@@ -140,11 +199,13 @@ def test_sql_script_changes_nothing_until_it_is_run(engine):
 
 
 @pytest.mark.parametrize("database_url", ["postgres"], indirect=True)
-def test_each_translated_schema_has_its_own_version(engine):
+def test_each_translated_schema_has_its_own_version(engine, tmp_path):
+    later = later_release(guards.SCHEMA, tmp_path, "fencepost_done", additive=[True])
     for name in ("north", "south"):
         run(engine, f"CREATE SCHEMA {name}")
         tenant = engine.execution_options(schema_translate_map={None: name})
         migrations.upgrade(tenant, *SCHEMAS)
+        migrations.upgrade(tenant, later)
         assert is_current(tenant)
         assert claim(tenant, "paid")
     assert inspect(engine).get_table_names() == []

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-from sqlalchemy import Connection, Table, func, inspect, literal, select, text
+from sqlalchemy import Connection, Engine, Table, func, inspect, literal, select, text
 from sqlalchemy.exc import StatementError
 
 from fencepost._core import platforms
 from fencepost.campus.connections import command_line, likes_of
 from fencepost.campus.domain.tables import open_engine
 from fencepost.campus.health import SCHEMAS
-from fencepost.errors import Refused, Unavailable
+from fencepost.errors import ConfigMismatch, Refused, Unavailable
 from fencepost.server import start
 from fencepost.server.restore import require_closed
 from fencepost.sql import dialects, migrations
@@ -36,6 +36,7 @@ def copy_database(settings: Settings, target_url: str, report: Report) -> None:
     """Copy and verify every table. ``report`` receives one line for each step.
 
     Raises:
+        ConfigMismatch: A newer version of fencepost has upgraded the source.
         Refused: Campus is running, the target has other data, or the copy differs from the source.
         Unavailable: A database or the server failed. It is safe to call again.
     """
@@ -49,6 +50,7 @@ def copy_database(settings: Settings, target_url: str, report: Report) -> None:
         if not (path := Path(source.url.database or "")).is_file():
             raise Refused(f"there is no campus database at {path}; check --data")
         require_closed(path)
+        _require_known_tables(source)
         with target.connect() as connection:
             is_empty = not any(_has_rows(connection, table) for table in _TABLES)
         migrations.upgrade(source, *SCHEMAS)
@@ -83,6 +85,18 @@ def copy_database(settings: Settings, target_url: str, report: Report) -> None:
     finally:
         source.dispose()
         target.dispose()
+
+
+def _require_known_tables(source: Engine) -> None:
+    """Refuse a source with newer tables or columns, which the copy would leave out."""
+    with source.connect() as connection:
+        for schema in SCHEMAS:
+            if (status := schema.status(connection)).is_ahead:
+                raise ConfigMismatch(
+                    f"the {status.name} tables are at revision {status.revision!r}, of which this "
+                    "version of fencepost would copy only a part; upgrade fencepost. "
+                    "Nothing was changed"
+                )
 
 
 async def _save_pending_likes(settings: Settings, report: Report) -> None:

@@ -97,7 +97,9 @@ def _check_schema(engine: Engine) -> str:
     with engine.connect() as connection:
         try:
             for schema in SCHEMAS:
-                if connection.scalar(select(schema.version_table)) != schema.revisions[-1]:
+                revision = connection.scalar(select(schema.version_table))
+                is_newest = revision == schema.revisions[-1]
+                if not (is_newest or schema.is_only_extended(connection, revision)):
                     return f"the {schema.name} tables belong to another version of fencepost"
                 for table in schema.tables:  # This names every column and reads no rows.
                     connection.execute(select(table).where(false())).all()

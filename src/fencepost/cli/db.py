@@ -91,7 +91,8 @@ def _report(before: SchemaStatus) -> None:
     action = "up to date" if before.current else "upgraded" if before.installed else "created"
     if before.installed and before.absent:
         action = f"added {', '.join(before.absent)}, on which the application needs privileges"
-    echo(f"{before.name}: {action} (revision {before.head})")
+    revision = before.revision if before.is_ahead else before.head
+    echo(f"{before.name}: {action} (revision {revision})")
 
 
 @db.command()

@@ -1,7 +1,7 @@
 """The tables for descriptions and change notices.
 
-They have their own schema, with its own revisions. A running process fails its health check when one
-of its schemas gets a new revision, whereas it ignores a new schema.
+They have their own schema, with its own revisions. A further table or column needs no such schema,
+because a running process accepts an additive revision; see ``sql.migrations``.
 """
 
 from pathlib import Path

@@ -25,7 +25,7 @@ from fencepost._core.sql_limits import Watched
 from fencepost.errors import Refused, Unavailable
 from fencepost.sql import dialects, failures
 from fencepost.sql.connections import engines
-from fencepost.sql.migrations.schema import Schema, SchemaStatus, database_schema
+from fencepost.sql.migrations.schema import ADDITIVE, Schema, SchemaStatus, database_schema
 
 __dir__ = _lazy.imported_names(globals())
 
@@ -244,10 +244,26 @@ def _run_revisions(
     # If tables were dropped but the version table was not, replay the history to recreate them.
     start = status.revision if status.installed and status.revision != status.head else None
     scripts = ScriptDirectory(str(schema.folder), version_locations=[str(schema.folder)])
-    revisions = reversed(list(scripts.iterate_revisions("head", start)))
-    steps = [MigrationStep.upgrade_from_script(scripts.revision_map, rev) for rev in revisions]
+    pending = reversed(list(scripts.iterate_revisions("head", start)))
+    additive = sorted(
+        script.revision
+        for script in scripts.walk_revisions()
+        if getattr(script.module, "additive", False)
+    )
+    # A script that starts from nothing creates the version table again, without any further column.
+    has_new_table = output is not None and start is None
+
+    def steps(*_: object) -> Iterator[MigrationStep]:
+        is_recorded = False
+        for script in pending:
+            # On MySQL, a running process sees each step, so it must see the record first.
+            if script.revision in additive and not is_recorded:
+                _record_additive(migration, schema, additive, has_new_table)
+                is_recorded = True
+            yield MigrationStep.upgrade_from_script(scripts.revision_map, script)
+
     options: dict[str, Any] = {
-        "fn": lambda *_: steps,
+        "fn": steps,
         "version_table": schema.version_table.name,
         "version_table_schema": database_schema(connection),
     }
@@ -262,6 +278,17 @@ def _run_revisions(
         else:  # Alembic's script always creates the version table when it starts from nothing.
             migration.op.drop_table(schema.version_table.name, schema=migration.schema)
     context.run_migrations(migration=migration)
+
+
+def _record_additive(
+    migration: Migration, schema: Schema, revisions: Sequence[str], has_new_table: bool
+) -> None:
+    """Store the list from which an older version of fencepost learns that it can use the tables."""
+    name = schema.version_table.name
+    if has_new_table or not migration.has_column(name, ADDITIVE):
+        migration.op.add_column(name, sa.Column(ADDITIVE, sa.Text), schema=migration.schema)
+    table = sa.table(name, sa.column(ADDITIVE, sa.Text), schema=migration.schema)
+    migration.op.execute(table.update().values({ADDITIVE: " ".join(revisions)}))
 
 
 class Migration:
