@@ -150,12 +150,12 @@ def test_each_private_name_in_libraries_is_checked():
     assert not used - {*checked} - OF_SQLALCHEMY_2_0
 
 
-def test_architecture_lists_each_use_of_frames_bytecode_and_the_collector():
+def test_patches_page_lists_each_use_of_frames_bytecode_and_the_collector():
     uses = re.compile(
         r"\b(?:gc|dis)\.\w+\(|_getframe|_current_frames|getrefcount|walk_tb|walk_stack"
         r"|\.(?:f_locals|f_globals|f_code|f_back|cr_frame|co_code|co_consts|co_names)\b"
     )
-    text = (Path(__file__).parents[2] / "ARCHITECTURE.md").read_text("utf-8")
+    text = (Path(__file__).parents[2] / "PATCHES.md").read_text("utf-8")
     section = text.partition("## Frames, bytecode and the garbage collector")[2].split("\n## ")[0]
     listed = tuple(f"{name}." for name in re.findall(r"`([\w.]+)`", section))
     paths = [path for path in SOURCE.rglob("*.py") if uses.search(path.read_text("utf-8"))]

@@ -2,6 +2,6 @@
 
 ``django`` and ``sqlalchemy`` have a folder each. ``drivers`` covers the database drivers, and ``queries``
 cancels their statements. ``anyio``, ``asyncio``, ``atexit`` and ``flask`` cover their namesakes.
-Nothing here imports a feature of fencepost. ARCHITECTURE.md lists each patch with its reason, and
+Nothing here imports a feature of fencepost. PATCHES.md lists each patch with its reason, and
 ``tests/libraries`` fails if a library renames a private name.
 """
