@@ -245,6 +245,18 @@ def test_start_and_end_change_together(visit, service, script):
         assert duration() == timedelta(hours=3)
 
 
+def test_restored_draft_saves_the_end_that_it_shows(ada):
+    path = f"/activities/{make_upcoming(ada.service)}"
+    ada.api.patch(f"/api{path}", json={"ends_at": "2199-05-01T18:00Z"})
+    page = open_page(ada, f"{path}/edit")
+    page.get_by_label("When").clear()
+    page.reload()
+    page.get_by_label("When").fill("2199-04-30T10:00")
+    shown = page.get_by_label("Until").input_value()
+    press(page, "Save")
+    expect(open_page(ada, f"{path}/edit").get_by_label("Until")).to_have_value(shown)
+
+
 # -- A notice hides nothing.
 
 

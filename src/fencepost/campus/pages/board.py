@@ -293,7 +293,7 @@ async def edit(request: Request) -> Response:
         position=position,
         draft=draft,
         shown=shown,
-        typed_end=form.get("typed_end", ""),
+        typed_end=_has_typed_end(form),
     )
     try:
         activity = await _editable(visit, activity_id)
@@ -328,9 +328,18 @@ async def edit(request: Request) -> Response:
     return await redirect_to_activity(visit, activity, notice, position)
 
 
+def _has_typed_end(form: Mapping[str, str]) -> bool:
+    """Return whether the end has been edited, now or before the form was rejected."""
+    is_edited = "shown_end" in form and form["shown_end"] != form.get("ends_at")
+    return is_edited or bool(form.get("typed_end"))
+
+
 def _with_moved_end(form: Mapping[str, str]) -> Mapping[str, str]:
-    """Move an untouched end with its start, as campus.js does in a browser that runs it."""
-    if form.get("typed_end") or form.get("ends_at") != form.get("shown_end"):
+    """Move an untouched end with its start, as campus.js does in a browser that runs it.
+
+    Only a browser without JavaScript sends ``shown_start`` and ``shown_end``.
+    """
+    if _has_typed_end(form):
         return form
     # A time that is missing or invalid is left to validation.
     with suppress(KeyError, ValueError, TypeError, OverflowError):
