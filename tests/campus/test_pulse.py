@@ -108,11 +108,13 @@ async def test_poll_finds_that_an_activity_has_begun(api, monkeypatch):
 
 @pytest.mark.parametrize("follows_jobs", [True, False], ids=["real", "control"])
 async def test_poll_finds_a_reminder_that_a_job_has_delivered(api, monkeypatch, follows_jobs):
-    monkeypatch.setattr(bookings, "_JOB_DELAY", timedelta(days=60))
     monkeypatch.setattr(bookings, "_SHORTEST_TTL", 0.05)
     if not follows_jobs:
         monkeypatch.setattr(bookings, "_ttl", lambda longest, _: longest)
+    await api.patch(URL, json={"starts_at": "2199-05-01T16:00Z"})
     await api.put(f"{URL}/reminders/ada", json=RULE | {"days": 30})
+    sooner = datetime.now(UTC) + timedelta(days=2)  # The reminder is then four weeks overdue.
+    await api.patch(URL, json={"starts_at": sooner.isoformat()})
     polls = await open_pages(api)
     assert await outdated(api, polls) == set()
     await campus(api).reservations._write(seats.remind, 13)
@@ -124,6 +126,16 @@ async def test_poll_finds_a_reminder_that_a_job_has_delivered(api, monkeypatch, 
         await eventually(is_found)
     else:
         assert not await is_found()
+
+
+async def test_delivered_reminder_costs_a_poll_no_query(api, monkeypatch):
+    monkeypatch.setattr(bookings, "_SHORTEST_TTL", 0.001)
+    await api.put(f"{URL}/reminders/ada", json=RULE | {"days": 30})
+    await campus(api).reservations._write(seats.remind, 13)
+    polls = await open_pages(api)
+    with recorded(campus(api).engine) as statements:
+        assert await outdated(api, polls) == set()
+    assert [sql for sql, _ in statements if "campus_notices" in sql] == []
 
 
 async def test_open_pages_share_one_read_of_a_new_booking(api):

@@ -54,8 +54,6 @@ OPTIONAL_TIMEOUT = 1.0
 """Seconds that a request waits for something that it can do without."""
 _MEMBER_TTL: Final = 60.0
 _SHORTEST_TTL: Final = 1.0
-_JOB_DELAY: Final = timedelta(seconds=30)
-"""How long after its time a release or a reminder is still expected at any moment."""
 _NOTICES_SHOWN: Final = 20
 _REMINDERS_SHOWN: Final = 10
 _KEPT_AFTER_START: Final = timedelta(days=7)
@@ -146,10 +144,25 @@ def _member(connection: Connection, user: str) -> Member:
     )
 
 
-def _ttl(longest: float, job_times: Iterable[datetime | None]) -> float:
-    """Return a TTL that ends when a job changes the entry's rows, because jobs invalidate nothing."""
+def _job_times(member: Member) -> list[datetime | None]:
+    """Return when each hold expires, and when each reminder that "My seats" lacks is or was due."""
     now = datetime.now(UTC)
-    waits = [(time - now).total_seconds() for time in job_times if time and time > now - _JOB_DELAY]
+    delivered = {(each.activity_id, each.starts_at) for each in member.reminded}
+    awaited = [
+        each.due
+        for each in member.listed
+        if each.starts_at > now and (each.id, each.starts_at) not in delivered
+    ]
+    return [*(until for *_, until in member.seats), *awaited]
+
+
+def _ttl(longest: float, job_times: Iterable[datetime | None]) -> float:
+    """Return a TTL that ends when a job changes the entry's rows, because jobs invalidate nothing.
+
+    An overdue job can run at any moment, so it gives the shortest TTL.
+    """
+    now = datetime.now(UTC)
+    waits = [(time - now).total_seconds() for time in job_times if time]
     return max(min([longest, *waits]), _SHORTEST_TTL)
 
 
@@ -202,8 +215,7 @@ class Bookings:
 
         def load() -> Loaded[Member]:
             member = transact(self._engine, partial(_member, user=user), write=False)
-            times = [*(until for *_, until in member.seats), *member.reminders.values()]
-            return Loaded(member, ttl=_ttl(_MEMBER_TTL, times))
+            return Loaded(member, ttl=_ttl(_MEMBER_TTL, _job_times(member)))
 
         return await _read(self._members, user, load, cached)
 
