@@ -1,13 +1,14 @@
 """Free seats on the board, the list of bookings, cancellation notices and shared links."""
 
 from dataclasses import replace
+from datetime import timedelta
 
 import pytest
 
 from campus.running import Forms, campus, open_app
 from campus.test_ends import recorded
 from campus.test_pages import as_browser, sign_in, submit
-from campus.test_seats import make
+from campus.test_seats import TOMORROW, make
 from fencepost.campus.domain import bookings
 from fencepost.campus.pages.seats import NOTICES
 
@@ -81,10 +82,11 @@ async def test_seat_holders_are_told_of_a_new_time_or_place(each_database):
         await api.patch(url, json={"place": "Hall", "capacity": 5, "description": "Bring a clock"})
         assert await notices() == {0}
 
-        await api.patch(url, json={"place": "<i>Roof"})
+        end = TOMORROW + timedelta(hours=3)
+        await api.patch(url, json={"place": "<i>Roof", "ends_at": end.isoformat()})
         assert await notices() == {1}
         page = (await api.get("/")).text
-        assert "is now <bdi>&lt;i&gt;Roof</bdi>. The time has not changed." in page
+        assert "is now <bdi>&lt;i&gt;Roof</bdi>. The start has not changed." in page
         assert "moved" not in page
         await api.patch(url, json={"starts_at": "2199-01-01T12:00:00Z"})
         await api.post(dismiss, data=Forms(page).forms[dismiss])  # That page lacks the new time.
