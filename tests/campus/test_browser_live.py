@@ -216,6 +216,18 @@ def test_choice_of_a_reminder_outlasts_the_session(visit, service, script):
         expect_chosen_reminder(page)
 
 
+def test_open_page_says_that_the_session_has_ended_and_sign_in_leads_back(ada):
+    path = f"/activities/{make_upcoming(ada.service)}/seat"
+    page = open_page(ada, path)
+    page.context.clear_cookies()
+    assert "hx-trigger" not in poll(ada).headers
+    expect(page.get_by_text("You are no longer signed in.")).to_be_in_viewport()
+    press(page, "Sign in", "link")
+    page.get_by_label("Your name").fill(ada.name)
+    press(page, "Sign in")
+    assert page.url.endswith(path)
+
+
 # -- The form's times.
 
 

@@ -160,6 +160,15 @@ async def test_poll_leaves_a_page_alone_while_sql_fails(api):
     assert await outdated(api, polls) == set()
 
 
+async def test_poll_reports_an_ended_session_only_to_the_pages_of_a_member(api):
+    polls = await open_pages(api)
+    api.cookies.clear()
+    for poll in polls.values():
+        reply = await api.get("/pulse", params=poll, headers=HTMX)
+        assert (reply.status_code, "no longer signed in" in reply.text) == (401, True)
+    assert await outdated(api, {"/": poll_of((await api.get("/")).text)}) == set()
+
+
 async def test_page_of_the_last_release_is_reloaded(api):
     reply = await api.get("/pulse?seen=13.1.1&shown=13.abc&known=", headers=HTMX)
     assert reply.headers["HX-Refresh"] == "true"

@@ -16,7 +16,7 @@ from starlette.responses import Response
 from fencepost.campus.domain.activities import Activity
 from fencepost.campus.domain.bookings import optional
 from fencepost.campus.pages import board, seats
-from fencepost.campus.problems import to_problem
+from fencepost.campus.problems import Problem, to_problem
 from fencepost.campus.service import Card
 from fencepost.campus.web import forms, fragments
 from fencepost.campus.web.request import ListPosition, Visit
@@ -33,6 +33,8 @@ async def pulse(request: Request) -> Response:
     # Only a page of 2.1.0 sends "known", and its script cannot use this reply.
     if _is_from_another_session(visit) or "known" in query:
         return Response(status_code=204, headers={"HX-Refresh": "true"})
+    if query.get("signed_in") and visit.name is None:  # Without a token, anybody may poll.
+        raise Problem("unauthorized", "You are no longer signed in.")
     position = ListPosition.read(query)
     states = query.getlist("seen")[:PULSE_MAX]
     seen = {forms.number(state.partition(".")[0], "seen"): state for state in states}
