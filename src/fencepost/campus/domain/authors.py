@@ -2,7 +2,7 @@
 
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ from fencepost.sql.transactions import transact
 _LIST_LIMIT: Final = 100
 _BLOCKED: Final = "blocked:"
 _POSTED_BY: Final = "by:"
+_UNQUOTED: Final = "unquoted:"
 _SHORT_DIGEST: Final = 16  # A marker has at most 40 characters, and an activity's id up to 19.
 _ADDRESS: Final = re.compile(r"\S@\S")
 
@@ -113,6 +114,41 @@ def _markers(connection: Connection, prefix: str) -> list[str]:
     return list(connection.scalars(select(once).where(once.c.name.startswith(prefix))))
 
 
+# -- The activities that no notice may quote.
+#
+# An erasure leaves an activity without an organiser. If that person is blocked, a marker named
+# ``unquoted:ACTIVITY`` stands in for the block. It says nothing about the person.
+
+
+def unquotable(connection: Connection, organisers: Mapping[int, str | None]) -> set[int]:
+    """Return the activities of blocked authors, given the organiser of each activity by id."""
+    if not organisers:
+        return set()
+    markers = {
+        item: _marker(user) if user else _unquoted_marker(item) for item, user in organisers.items()
+    }
+    found = set(connection.scalars(select(once).where(once.c.name.in_(markers.values()))))
+    return {item for item, marker in markers.items() if marker in found}
+
+
+def erase_authorship(connection: Connection, user: str) -> None:
+    """Remove a user's authorship of all activities. Those of a blocked user stay unquotable."""
+    if is_blocked(connection, user):
+        for item in connection.scalars(select(activities.c.id).filter_by(organiser=user)).all():
+            insert_if_absent(connection, once, {"name": _unquoted_marker(item)})
+    connection.execute(update(activities).filter_by(organiser=user).values(organiser=None))
+    _erase_deleted_posts(connection, user)
+
+
+def forget_unquotable(connection: Connection, activity_id: int) -> None:
+    """Drop the marker of an activity that is being deleted."""
+    connection.execute(delete(once).filter_by(name=_unquoted_marker(activity_id)))
+
+
+def _unquoted_marker(activity_id: int) -> str:
+    return f"{_UNQUOTED}{activity_id}"
+
+
 # -- The authors of deleted activities.
 #
 # The notice of a deletion outlives its activity, and its table has no column for the author. A
@@ -143,7 +179,7 @@ def deleted_with_blocked_author(connection: Connection, ids: Iterable[int]) -> s
     return {item for item in ids if item not in authors or authors[item] in blocked}
 
 
-def erase_deleted_posts(connection: Connection, user: str) -> None:
+def _erase_deleted_posts(connection: Connection, user: str) -> None:
     """Remove a user's authorship of deleted activities, and their titles from all notices."""
     own = _digest(user)
     for item, digest in _authors_of_deleted(connection).items():

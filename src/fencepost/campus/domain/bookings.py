@@ -21,9 +21,11 @@ from fencepost._core.text import printable
 from fencepost.cache import Loaded
 from fencepost.campus.domain.authors import (
     deleted_with_blocked_author,
+    forget_unquotable,
     is_blocked,
     public_name,
     record_author,
+    unquotable,
 )
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.catalogue import CACHE_LIMITS
@@ -94,18 +96,19 @@ class Member:
 def record_cancellation(connection: Connection, activity_id: int, by: str | None) -> None:
     """Notify the users with a seat or reminder, in the transaction that deletes a locked activity.
 
-    The title may be why the post had to go. It is left empty unless ``by`` is the organiser, and is
-    not blocked.
+    The title may be why the post had to go. It is left empty unless ``by`` is the organiser, and
+    notices may quote the activity.
     """
     now = datetime.now(UTC)
     if users := users_to_notify(connection, activity_id):
         old = connection.execute(select(activities).filter_by(id=activity_id)).one()
-        keeps_title = old.organiser == by and not (by and is_blocked(connection, by))
+        keeps_title = old.organiser == by and not unquotable(connection, {activity_id: by})
         title = old.title if keeps_title else ""
         notice = {"activity_id": activity_id, "title": title, "starts_at": old.starts_at}
         connection.execute(insert(cancellations), [{**notice, "user_id": user} for user in users])
         if title:
             record_author(connection, activity_id, old.organiser)
+    forget_unquotable(connection, activity_id)
     expired = cancellations.c.starts_at < now - _KEPT_AFTER_START
     connection.execute(delete(cancellations).where(expired))
 

@@ -18,7 +18,7 @@ from sqlalchemy import Connection, Select, and_, delete, func, insert, or_, sele
 
 from fencepost._core.iterables import batches
 from fencepost._core.keys import unescape
-from fencepost.campus.domain.authors import erase_deleted_posts, is_blocked
+from fencepost.campus.domain.authors import erase_authorship, unquotable
 from fencepost.campus.domain.booking_tables import cancellations, people
 from fencepost.campus.domain.detail_tables import changes
 from fencepost.campus.domain.end_tables import VALID_END, ends
@@ -345,10 +345,9 @@ def _quotable(
     connection: Connection, rows: list[dict[str, Any]], *texts: str
 ) -> list[dict[str, Any]]:
     """Return the rows without their ``organiser``, and with empty ``texts`` if that one is blocked."""
-    organisers = {row["organiser"] for row in rows}
-    blocked = {user for user in organisers if user and is_blocked(connection, user)}
+    hidden = unquotable(connection, {row["activity_id"]: row.pop("organiser") for row in rows})
     for row in rows:
-        if row.pop("organiser") in blocked:
+        if row["activity_id"] in hidden:
             row.update(dict.fromkeys(texts, ""))
     return rows
 
@@ -359,8 +358,7 @@ def _quotable(
 def erase_rows(connection: Connection, user: str) -> None:
     """Delete a user's rows, and leave their activities without an organiser."""
     _lock_activities(connection, user)
-    connection.execute(update(activities).filter_by(organiser=user).values(organiser=None))
-    erase_deleted_posts(connection, user)
+    erase_authorship(connection, user)
     for table in (seats, reminders, notices, changes, cancellations, people):
         connection.execute(delete(table).filter_by(user_id=user))
 
