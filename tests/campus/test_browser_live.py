@@ -198,6 +198,21 @@ def test_moved_card_changes_places_while_the_reader_keeps_theirs(visit, serve, p
             expect(page.locator(".card h2").nth(20)).to_have_text("Walk 22")
 
 
+def test_card_that_moves_to_the_next_page_stays_and_is_not_loaded_twice(ada):
+    items = [make(ada.service, f"Pushed {number}") for number in range(11)]
+    page = open_page(ada, "/?q=pushed")
+    tenth = page.locator(f"#activity-{items[1]} .book")
+    tenth.focus()
+    make(ada.service, "Pushed 11")
+    ada.api.put(f"/api/activities/{items[1]}/seats/bob")
+    ada.skip_to_next_poll()
+    expect(page.locator(".card")).to_have_count(11)
+    expect(tenth).to_be_focused()
+    page.get_by_role("link", name="Load more").click()
+    expect(page.locator(".card h2")).to_have_text([f"Pushed {11 - index}" for index in range(12)])
+    expect(page.get_by_role("link", name="Pushed 0", exact=True)).to_be_focused()
+
+
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
 def test_choice_of_a_reminder_outlasts_the_session(visit, service, script):
     item = make_upcoming(service)

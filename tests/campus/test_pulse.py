@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from html import unescape
 
+import httpx
 import pytest
 
 from campus.running import campus, eventually
@@ -50,7 +51,7 @@ def poll_of(page):
         "seen": re.findall(r'name="seen" value="([^"]+)"', page),
         "cards": ".".join(cards),
         "version": version,
-        "limit": len(cards) + ('class="more"' not in page),
+        "complete": "" if 'class="more"' in page else "1",
     }
 
 
@@ -84,6 +85,59 @@ async def test_poll_reports_exactly_the_pages_that_a_change_concerns(api):
         assert await outdated(api, polls) == set()
         (await api.request(method, url, json=body)).raise_for_status()
         assert await outdated(api, polls) == expected, (method, url)
+
+
+async def update(api, path, page):
+    """Return the page that live.js fetches for an open one. The next poll must accept it."""
+    url = httpx.URL(path).copy_merge_params({"shown": cards_of(page)})
+    current = (await api.get(url, headers=HTMX)).raise_for_status().text
+    assert await outdated(api, {path: poll_of(current)}) == set()
+    return current
+
+
+def cards_of(page):
+    return [int(item) for item in re.findall(r'<li class="card" id="activity-(\d+)"', page)]
+
+
+@pytest.mark.parametrize("path", ["/", "/?q=chess"])
+async def test_update_keeps_each_card_in_order_until_its_activity_is_deleted(api, path):
+    def starts(minutes):
+        return (datetime.now(UTC) + timedelta(minutes=minutes)).isoformat()
+
+    for item in range(1, 14):
+        await api.delete(f"/api/activities/{item}")
+    items = [await make(api, starts_at=starts(minutes)) for minutes in range(60, 80)]
+    page = (await api.get(path)).text
+    earlier = await make(api, starts_at=starts(30))
+    page = await update(api, path, page)
+    assert cards_of(page) == [earlier, *items[:10]]
+    assert cards_of((await api.get(path)).text) == [earlier, *items[:9]]  # A reload keeps nothing.
+
+    past, later, ongoing, deleted = items[:4]
+    await api.patch(f"/api/activities/{past}", json={"starts_at": starts(-9)})
+    await api.patch(f"/api/activities/{later}", json={"starts_at": starts(999)})
+    await api.patch(
+        f"/api/activities/{ongoing}", json={"starts_at": starts(-5), "ends_at": starts(9999)}
+    )
+    await api.delete(f"/api/activities/{deleted}")
+    for _ in range(2):
+        page = await update(api, path, page)
+        assert cards_of(page) == [ongoing, earlier, *items[4:12], later, past]
+    await api.put(f"/api/activities/{later}/seats/bob")
+    assert await outdated(api, {path: poll_of(page)}) == {path}
+
+
+async def test_update_keeps_an_unliked_card_in_its_place(api):
+    for item in (1, 2):
+        await api.put(f"/api/activities/{item}/likes/ada")
+    page = (await api.get("/likes")).text
+    first, second, third = cards_of(page)
+    for item in (second, first, third):
+        await api.delete(f"/api/activities/{item}/likes/ada")
+        page = await update(api, "/likes", page)
+        assert cards_of(page) == [first, second, third]
+    await api.delete(f"/api/activities/{second}")
+    assert cards_of(await update(api, "/likes", page)) == [first, third]
 
 
 async def test_poll_finds_another_holder_of_the_same_seat(api):

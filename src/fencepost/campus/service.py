@@ -106,12 +106,18 @@ class Campus:
             self._guest_search.release()
 
     async def single(self, activity_id: int, user: str | None) -> Page:
-        """Return a page with one card, or raise ``UnknownItem``. An outage is as in ``page``."""
+        """Return a page with one card, or raise ``UnknownItem``."""
+        page = await self.by_ids([activity_id], user)
+        if not page.cards:
+            raise errors.UnknownItem(f"there is no activity {activity_id}")
+        return page
+
+    async def by_ids(self, ids: list[int], user: str | None) -> Page:
+        """Return the cards of those activities that exist. An outage is as in ``page``."""
         outage = await self.outage()
         load = self.activities.get_many if outage is None else self.activities.get_uncached
-        if not (found := await load([activity_id])):
-            raise errors.UnknownItem(f"there is no activity {activity_id}")
-        return await self._with_likes([found[activity_id]], user, outage)
+        found = await load(ids)
+        return await self._with_likes([found[item] for item in ids if item in found], user, outage)
 
     async def _with_likes(
         self,

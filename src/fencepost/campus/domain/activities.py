@@ -87,6 +87,15 @@ class ScheduleCursor:
             return ScheduleCursor(self.now, (end, activity_id), Order.BY_END)
         return ScheduleCursor(self.now, (start, activity_id), Order.BY_START)
 
+    def rank(self, activity: Activity) -> tuple[int, float, int]:
+        """Return a key that sorts activities as ``ranges`` does."""
+        start, end = activity.starts_at, activity.ends_at
+        if end is not None and start < self.now < end:
+            return 0, end.timestamp(), activity.id
+        if start >= self.now:
+            return 1, start.timestamp(), activity.id
+        return 2, -start.timestamp(), -activity.id
+
     def ranges(self, query: Select[Any]) -> Iterator[Select[Any]]:
         """Yield ``query`` for each index range that remains from this position, in order.
 

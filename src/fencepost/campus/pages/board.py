@@ -40,6 +40,7 @@ _ACTIVITY_IN_ADDRESS: Final = re.compile(r"(?:^/activities/|#activity-|#heart-)(
 _INTEGER: Final = re.compile(r"[0-9]{1,18}")
 _TABS_AND_BREAKS: Final = re.compile(r"[\t\n\v\f\r\x85\u2028\u2029]+")
 PAGE_SIZE: Final = 10
+_CARDS_MAX: Final = 1000  # The longest list that an update returns.
 SIGN_IN_REASONS: Final = {  # These appear in the form, because a phone scrolls past the notices.
     "sign-in-first": "Sign in to open that page.",
     "name-first": "Sign in to like an activity.",
@@ -49,17 +50,54 @@ SIGN_IN_REASONS: Final = {  # These appear in the form, because a phone scrolls 
 }
 
 
-async def _feed(visit: Visit, position: ListPosition) -> Page:
-    """Return one page of the board or of the visitor's likes, or a single activity."""
+async def _feed(visit: Visit, position: ListPosition, limit: int) -> Page:
+    """Return cards of the board or of the visitor's likes, or a single activity."""
     if position.activity_id:
         return await visit.campus.single(position.activity_id, visit.name)
     if position.path == "/":
         return await visit.campus.page(
-            visit.name, position.board_cursor(), PAGE_SIZE, position.search, guest=visit.guest
+            visit.name, position.board_cursor(), limit, position.search, guest=visit.guest
         )
     if visit.name is None:
         return Page([], None)
-    return await forms.at_cursor(visit.campus.liked(visit.name, position.after or None, PAGE_SIZE))
+    return await forms.at_cursor(visit.campus.liked(visit.name, position.after or None, limit))
+
+
+def loaded_length(request: Request) -> int:
+    """Return how many cards an open list has asked for, including those of "Load more"."""
+    pages = forms.number(request.query_params.get("pages", "1"), "pages")
+    return min(pages * PAGE_SIZE, _CARDS_MAX)
+
+
+async def _updated_feed(visit: Visit, position: ListPosition) -> Page:
+    """Return the current cards of an open list. It loses a card only if the activity is deleted."""
+    feed = await _feed(visit, position, loaded_length(visit.request))
+    texts = visit.request.query_params.getlist("shown")[:_CARDS_MAX]
+    shown = list(dict.fromkeys(forms.number(text, "shown") for text in texts))
+    listed = {card.activity.id for card in feed.cards}
+    unlisted = [item for item in shown if item not in listed]
+    if not unlisted:
+        return feed
+    kept = await visit.campus.by_ids(unlisted, visit.name)
+    cards = {card.activity.id: card for card in (*feed.cards, *kept.cards)}
+    if position.path == "/":
+        cursor = position.board_cursor()
+        order = sorted(cards, key=lambda item: cursor.rank(cards[item].activity))
+    else:
+        existing = [item for item in shown if item in cards]
+        order = _in_place([card.activity.id for card in feed.cards], existing)
+    return Page([cards[item] for item in order], feed.next, feed.outage or kept.outage)
+
+
+def _in_place(listed: list[int], shown: list[int]) -> list[int]:
+    """Return ``listed``, with each further id of ``shown`` after the one that it follows there."""
+    order = list(listed)
+    place = 0
+    for item in shown:
+        if item not in order:
+            order.insert(place, item)
+        place = order.index(item) + 1
+    return order
 
 
 @dataclass(frozen=True)
@@ -118,7 +156,12 @@ async def render_board(
     """
     reply = {"draft": {}, "errors": {}} | reply
     may_read = visit.may_read
-    feed = await _feed(visit, position) if may_read else Page([], None)
+    if not may_read:
+        feed = Page([], None)
+    elif render.is_htmx(visit.request) and not visit.guest:
+        feed = await _updated_feed(visit, position)
+    else:
+        feed = await _feed(visit, position, PAGE_SIZE)
     template = "board.html" if position.path == "/" else "likes.html"
     if position.activity_id:
         template = "activity.html" if may_read else "board.html"
@@ -179,7 +222,7 @@ async def more(request: Request) -> Response:
     path = route_path(request.scope).removesuffix("more").rstrip("/") or "/"
     visit = Visit.require(request, public=path == "/")
     position = ListPosition.read(request.query_params, path)
-    feed = await _feed(visit, position)
+    feed = await _feed(visit, position, PAGE_SIZE)
     return visit.reply("_cards.html", feed=feed, position=position, **await _seats_of(visit, feed))
 
 

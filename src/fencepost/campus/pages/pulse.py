@@ -92,12 +92,16 @@ async def _listed(
         # Searches and lists of likes are not cached, so only their present cards are checked.
         return await _existing(visit, ids, cached)
     catalogue, cursor = visit.campus.activities, position.board_cursor()
-    limit = forms.number(visit.request.query_params.get("limit", ""), "limit", PULSE_MAX)
+    # A list without "Load more" is complete, so one more activity would change it.
+    extra = 1 if visit.request.query_params.get("complete") else 0
+    limit = min(board.loaded_length(visit.request) + extra, PULSE_MAX)
     if cached:
         activities, _ = await catalogue.page(cursor, limit)
     else:
         activities, _ = await run_in_threadpool(catalogue.table.page, cursor, limit)
-    return activities
+    listed = {each.id for each in activities}
+    kept = await _existing(visit, [item for item in ids if item not in listed], cached)
+    return sorted(activities + kept, key=cursor.rank)[:PULSE_MAX] if kept else activities
 
 
 async def _existing(visit: Visit, ids: list[int], cached: bool) -> list[Activity]:

@@ -70,8 +70,8 @@ on("htmx:configRequest", ({ detail }) => {
   detail.parameters.seen = cards.map((card) => card.querySelector("[name=seen]").value);
   detail.parameters.cards = cards.map((card) => card.dataset.version).join(".");
   detail.parameters.version = detail.elt.dataset.version;
-  // A list without "Load more" is complete, so one more activity would change it.
-  detail.parameters.limit = Math.min(cards.length + (cards.length && all(".more").length ? 0 : 1), PULSE_MAX);
+  detail.parameters.pages = loads + 1;
+  detail.parameters.complete = all(".more").length ? "" : "1";
 });
 
 on("htmx:afterRequest", ({ detail: { elt: form, xhr } }) => {
@@ -121,7 +121,17 @@ on("htmx:beforeSwap", ({ detail }) => {
 on("htmx:afterSettle", () => {
   const { list, index } = continueAfter ?? {};
   continueAfter = null;
-  list?.children[index]?.querySelector("a")?.focus({ preventScroll: true });
+  (list?.children[index] ?? list?.lastElementChild)?.querySelector("a")?.focus({ preventScroll: true });
+});
+
+// An update keeps a card that has moved to a later page, so "Load more" must not repeat it.
+on("htmx:beforeSwap", ({ detail }) => {
+  if (!detail.target.matches(".more")) return;
+  const { body } = new DOMParser().parseFromString(detail.serverResponse, "text/html");
+  for (const card of body.querySelectorAll(".card")) {
+    if (document.getElementById(card.id)) card.remove();
+  }
+  detail.serverResponse = body.innerHTML;
 });
 
 // The history entry keeps the reader's place: how often "Load more" was used, and the first card in

@@ -10,23 +10,15 @@ const seatNotices = document.getElementById("seat-notices");
 const UPDATE_TIMEOUT_MS = 8000;
 let update = null; // The AbortController of the update in progress.
 
-async function fetchPage(url, signal) {
+// Return the current page, with as many cards as the reader has loaded, and with those that it shows.
+async function fetchCurrent(signal) {
+  const url = new URL(pulse.dataset.source, location.href);
+  url.searchParams.set("pages", loads + 1);
+  for (const card of all("#feed > .card")) url.searchParams.append("shown", card.id.replace("activity-", ""));
   const reply = await fetch(url, { headers: { "HX-Request": "true" }, signal });
   if (reply.status === 404) location.reload(); // That page says that the activity was deleted.
   if (!reply.ok) throw new Error(`${url} has status ${reply.status}`);
   return new DOMParser().parseFromString(await reply.text(), "text/html");
-}
-
-// Return the current page, with as many further cards as the reader has loaded.
-async function fetchCurrent(signal) {
-  const page = await fetchPage(pulse.dataset.source, signal);
-  for (let count = 0; count < loads; count++) {
-    const link = page.querySelector(".more a");
-    if (!link) break;
-    const cards = await fetchPage(link.getAttribute("hx-get"), signal);
-    link.parentElement.replaceWith(...cards.body.childNodes);
-  }
-  return page;
 }
 
 on("outdated", async () => {
