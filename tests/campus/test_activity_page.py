@@ -40,7 +40,7 @@ async def test_page_names_the_activity_and_keeps_its_text_as_text(api):
     page = await api.get(f"/activities/{item}?notice=changed")
     assert listed(page) == [item]
     assert "<b>" not in page.text
-    assert "<details" not in page.text
+    assert '<details class="long"' not in page.text
     assert "https://example.org/map" in Forms(page.text).links
     assert unescape(re.search("<title>(.*)</title>", page.text)[1]) == f"{text} · campus"
     tags = dict(re.findall(r'property="og:(\w+)" content="([^"]*)"', page.text))

@@ -816,6 +816,7 @@ def test_second_click_does_not_dismiss_the_next_notice(visit, service) -> None:
         visitor.sign_in("dora")
         page = visitor.page
         page.goto(f"{service.url}/seats")
+        page.get_by_text("Notices: 2 cancellations").click()
         point = centre(page.get_by_role("button", name="Dismiss").first)
         page.mouse.click(*point)
         expect(page.locator(".cancelled")).to_have_count(1)

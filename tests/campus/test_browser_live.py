@@ -303,7 +303,7 @@ def test_notices_that_arrive_cover_neither_the_page_nor_the_focus(visit, service
                 api.patch(f"/api/activities/{item}", json={"place": "Cellar"})
         visitor.skip_to_next_poll()
         expect(page.locator(".changed")).to_have_count(3)
-        assert announced().count("The time has not changed.") == 3
+        assert "Notices: 3 changes" in announced()
         link = page.get_by_role("link", name="See new notice")
         expect(link).to_be_in_viewport(ratio=1)
         assert page.locator(".alerts").bounding_box()["height"] < PHONE["height"] / 6
@@ -312,6 +312,58 @@ def test_notices_that_arrive_cover_neither_the_page_nor_the_focus(visit, service
         expect(page.locator("#seat-notices")).to_be_focused()
         expect(link).to_be_hidden()
         assert overflow(page) == 0
+
+
+def test_update_leaves_the_field_in_use_where_it_is(ada):
+    first, *_ = [make(ada.service, f"Typing {number}") for number in range(3)]
+    page = open_page(ada, "/?q=typing")
+    field = page.get_by_label("What")
+    field.fill("Unsent")
+    field.evaluate("field => field.scrollIntoView({ block: 'end' })")
+    top = field.bounding_box()["y"]
+    make(ada.service, "Typing 3")
+    ada.api.patch(f"/api/activities/{first}", json={"description": "Long. " * 30})
+    ada.skip_to_next_poll()
+    expect(page.locator(".card")).to_have_count(4)
+    assert field.bounding_box()["y"] == pytest.approx(top, abs=2)
+
+
+def test_notices_that_arrive_in_turn_fold_and_leave_the_focus_where_it_is(ada):
+    items = [make(ada.service, f"In turn {number}") for number in range(3)]
+    for item in items:
+        ada.api.put(f"/api/activities/{item}/seats/{ada.name}")
+    page = open_page(ada, "/seats")
+    link = page.locator(".card h2 a").first
+    link.focus()
+    top = link.bounding_box()["y"]
+    assert page.evaluate("scrollY") == 0
+    for count, item in enumerate(items, 1):
+        ada.api.patch(f"/api/activities/{item}", json={"place": "Hall" if count > 1 else "W" * 99})
+        ada.skip_to_next_poll()
+        expect(page.locator(".changed")).to_have_count(count)
+        expect(page.locator(".changed:visible")).to_have_count(int(count == 1))
+        assert link.bounding_box()["y"] == pytest.approx(top, abs=2)
+
+
+@pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
+def test_several_notices_take_one_line_that_names_a_cancellation(visit, service, script):
+    name, phone = f"folded{script}", {"width": 375, "height": 667}
+    booked, deleted, *moved = [make(service, f"Folded {number}") for number in range(4)]
+    with service.client() as api:
+        for item in (deleted, *moved):
+            api.put(f"/api/activities/{item}/seats/{name}")
+            api.patch(f"/api/activities/{item}", json={"place": "Cellar"})
+        api.delete(f"/api/activities/{deleted}")
+    with visit(viewport=phone, reduced_motion="reduce", java_script_enabled=script) as visitor:
+        visitor.sign_in(name)
+        page = open_page(visitor, f"/activities/{booked}/seat")
+        press(page, "Hold a seat")
+        press(page, "Confirm seat")
+        expect(page.get_by_role("link", name="Add to calendar")).to_be_in_viewport(ratio=1)
+        expect(page.get_by_text("You have a seat.")).to_be_in_viewport(ratio=1)
+        assert page.locator("#seat-notices").bounding_box()["height"] < 70
+        page.get_by_text("Notices: 1 cancellation, 2 changes").click()
+        expect(page.locator("#seat-notices .notice:visible")).to_have_count(3)
 
 
 @pytest.mark.parametrize("has_padding", [True, False], ids=["real", "control"])

@@ -4,6 +4,8 @@
 const pulse = document.getElementById("pulse");
 const news = document.getElementById("news");
 const seatNotices = document.getElementById("seat-notices");
+const fold = seatNotices?.querySelector("details");
+const allNotices = () => all("#seat-notices .notice");
 
 // -- Fetching the page again.
 
@@ -42,7 +44,9 @@ on("htmx:beforeRequest", (event) => {
 function showPage(page) {
   const restoreFocus = noteFocus();
   const restoreScroll = noteScroll();
-  const knownNotices = new Set(seatNotices.children);
+  const knownNotices = new Set(allNotices());
+  // Once there are several notices, the reader folds and unfolds them.
+  if (knownNotices.size < 2 && !fold.contains(document.activeElement)) fold.open = page.getElementById(fold.id).open;
   for (const element of page.querySelectorAll("[autofocus]")) element.removeAttribute("autofocus");
   for (const part of all("[data-live]")) {
     morph(part, page.getElementById(part.id) ?? part.cloneNode(true));
@@ -52,8 +56,9 @@ function showPage(page) {
   document.title = page.title;
   restoreFocus();
   restoreScroll();
-  if ([...seatNotices.children].some((notice) => !knownNotices.has(notice))) news.hidden = false;
+  if (allNotices().some((notice) => !knownNotices.has(notice))) news.hidden = false;
   hideNewsIfInView();
+  restoreScroll(); // The link to the notices takes space too.
   startCountdown();
 }
 
@@ -120,15 +125,24 @@ function noteFocus() {
   };
 }
 
-// The focused card stays in its place on the screen, or else the first one in view. A browser would
-// follow a card that has been rescheduled.
+// The focused element stays in its place on the screen if it is in view, or else the first card in
+// view does. A browser would follow a card that has been rescheduled.
 function noteScroll() {
-  const placeOf = (card) => ({ card, box: card.getBoundingClientRect(), start: card.querySelector(".date").dateTime });
-  const inView = all(".feed > .card").map(placeOf).filter(({ box }) => scrollY > 0 && box.bottom > 0 && box.top < innerHeight);
+  const startOf = (card) => card.querySelector(".date").dateTime;
+  const placeOf = (element) => ({ element, box: element.getBoundingClientRect() });
+  const isInView = ({ box }) => box.bottom > 0 && box.top < innerHeight;
+  const cards = all(".feed > .card").map((card) => ({ ...placeOf(card), start: startOf(card) }));
+  const inView = scrollY > 0 ? cards.filter(isInView) : [];
+  const focused = placeOf(document.activeElement);
+  const focus = focused.element !== document.body && isInView(focused) ? focused : null;
   return () => {
-    const unmoved = inView.filter(({ card, start }) => card.isConnected && placeOf(card).start === start);
-    const before = unmoved.find(({ card }) => card.contains(document.activeElement)) ?? unmoved[0];
-    if (before) scrollBy({ top: placeOf(before.card).box.top - before.box.top, behavior: "instant" });
+    const card = inView.find(({ element, start }) => element.isConnected && startOf(element) === start);
+    // The focus comes last, so it wins. If it sticks to the screen, the card keeps its place too.
+    for (const anchor of [card, focus]) {
+      if (!anchor?.element.isConnected) continue;
+      const shift = placeOf(anchor.element).box.top - anchor.box.top;
+      if (shift) scrollBy({ top: shift, behavior: "instant" });
+    }
   };
 }
 
@@ -136,9 +150,10 @@ function noteScroll() {
 
 function hideNewsIfInView() {
   if (!news || news.hidden) return;
-  if (!seatNotices.children.length || seatNotices.getBoundingClientRect().top >= 0) news.hidden = true;
+  if (!allNotices().length || seatNotices.getBoundingClientRect().top >= 0) news.hidden = true;
 }
 on("scroll", hideNewsIfInView);
+news?.querySelector("a").addEventListener("click", () => (fold.open = true));
 news?.querySelector("button").addEventListener("click", () => {
   news.hidden = true;
   const inView = all(".card, .panel").find((block) => block.getBoundingClientRect().bottom > 0);
