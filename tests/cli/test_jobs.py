@@ -23,7 +23,7 @@ from fencepost import Client
 from fencepost._core.keys import job_keys
 from fencepost.cli import jobs as job_commands
 from fencepost.cli import jobs_queue, main
-from fencepost.jobs import Backoff, RateLimit, listing, protocol
+from fencepost.jobs import PREVIOUS, Backoff, RateLimit, listing, protocol
 from fencepost.jobs.encoding.record import with_metadata
 from fencepost.jobs.protocol import WorkerIdentity
 from fencepost.operations import jobs as job_queries
@@ -793,6 +793,14 @@ def test_job_that_dies_again_is_not_called_another_job(run: Any, mail: Mail, mon
     monkeypatch.setattr(job_commands, "replay_dead", replay_and_work)
     assert run("dead", "ma:il", "--replay").output.endswith("1 replayed\n")
     assert mail.jobs.count().dead == 1
+
+
+def test_show_calls_a_stage_unsent_that_could_not_be_sent(client, run):
+    queue = client.jobs("import")
+    large = queue.job(name="large")(lambda _: "x" * 70_000)
+    chain = queue.chain.send(large.message(1), large.message(PREVIOUS))
+    queue.worker().run(burst=True)
+    assert "stage 2 of 2: 1 unsent" in run("show", "import", chain.id).output
 
 
 def test_show_follows_a_chain_to_its_failed_step(client, run):

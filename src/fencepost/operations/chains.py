@@ -64,7 +64,7 @@ async def read_chain(io: Port, queue: QueueContext, progress: Progress) -> Chain
     steps = Steps(io, queue)
     ids = plan.step_ids(progress.prefix, progress.stage)
     tasks = [step.task for step in plan.stages[progress.stage].steps] if ids else []
-    is_sent = progress.phase not in (Phase.NEW, Phase.SENDING)
+    is_sent = progress.is_sent and progress.phase is not Phase.SENDING
     found = await _read_steps(steps, dict(zip(ids, tasks, strict=True)), is_sent)
     found.sort(key=lambda step: (_STATES.index(step.state), not step.reason))
     on_failure = None

@@ -3,16 +3,20 @@
 import contextlib
 import os
 import threading
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
+from pathlib import PureWindowsPath
 from types import SimpleNamespace
+from typing import TypedDict
 from zoneinfo import ZoneInfo
 
 import pytest
 
 from fencepost import Client, Refused
-from fencepost.jobs import PREVIOUS, Cancel, ConcurrencyLimit, JobFailed, this_job
+from fencepost._core.port import run_sync
+from fencepost.jobs import PREVIOUS, Cancel, ConcurrencyLimit, JobFailed, Snooze, protocol, this_job
 from fencepost.jobs.chains import cancel, run
 from fencepost.jobs.encoding.record import unpack
 from fencepost.observe.jobs import JobSent
@@ -25,6 +29,10 @@ DAY_MS = 86_400_000
 @dataclass
 class Invoice:
     total: Decimal
+
+
+class Counts(TypedDict):
+    rows: int
 
 
 @pytest.fixture
@@ -202,6 +210,34 @@ def test_long_delay_renews_the_results_that_the_chain_needs(client, site, monkey
     assert client.command("PTTL", site.result_key(1)) > 300_000
 
 
+def test_results_keep_a_longer_result_ttl(client, site):
+    @site.queue.job(result_ttl=2 * 86_400)
+    def report():
+        site.ids["'report'"] = this_job().id
+
+    chain = site.send([site.step(1), report.message()])
+    site.jobs.run_due()
+    keys = [site.result_key(1), site.result_key("report")]
+    keys.append(site.queue.binding.context.keys.result(chain.id))
+    assert [client.command("PTTL", key) > DAY_MS for key in keys] == [False, True, True]
+
+
+def test_chain_rarely_wakes_while_a_step_is_delayed(site):
+    chain = site.send(site.step(1), site.echo.after(days=3).message(2))
+    assert site.jobs.advance(days=3, seconds=1) < 25
+    assert chain.result() == 2
+
+
+def test_result_without_an_exact_form_is_rebuilt_by_its_annotation(site):
+    @site.queue.job()
+    def folder() -> PureWindowsPath:
+        return PureWindowsPath("a/b")
+
+    chain = site.send(folder.message())
+    site.jobs.run_due()
+    assert chain.result() == PureWindowsPath("a/b")
+
+
 # -- Failures
 
 
@@ -242,6 +278,27 @@ def test_replay_of_only_a_step_does_not_continue_the_chain(site):
     site.queue.dead.replay(chain.id)
     site.jobs.run_due()
     assert (site.ran[3:], chain.result()) == ([2], 2)
+
+
+@pytest.mark.parametrize("state", ["dead", "gone"])
+@pytest.mark.parametrize("has_expired", [True, False])
+def test_replay_can_keep_a_chain_whose_step_has_expired(client, site, state, has_expired):
+    site.broken.add(1)
+    deadline = datetime.fromtimestamp(int(client.command("TIME")[0]) + 86_400, UTC)
+    chain = site.send(site.echo.expires(deadline).message(1))
+    site.jobs.run_due()
+    site.broken.clear()
+    if state == "gone":
+        site.queue.dead.discard(site.ids["1"])
+
+    async def server_time_ms(_io):
+        return int(deadline.timestamp()) * 1000 + (1 if has_expired else -1)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(protocol, "server_time_ms", server_time_ms)
+        assert site.queue.dead.replay(chain.id, keep_expired=True) == (not has_expired)
+    site.jobs.run_due()
+    assert chain.status().state == ("dead" if has_expired else "done")
 
 
 @pytest.mark.parametrize("loss", ["purged", "discarded", "evicted"])
@@ -345,6 +402,35 @@ class TestWorkerWithoutTheTasks:
         chain = self.run(client, site, home, count.message(), price.message(PREVIOUS, Decimal(2)))
         assert repr(chain.result()) == "Decimal('6')"
 
+    @pytest.mark.parametrize(
+        ("hint", "value"),
+        [(Counts, {"rows": 3}), (Sequence[int], [3]), (Mapping[str, int], {"rows": 3})],
+    )
+    def test_plain_data_needs_no_task_under_any_annotation(self, client, site, home, hint, value):
+        @site.queue.job()
+        def count() -> hint:
+            return value
+
+        chain = self.run(client, site, home, count.message(), site.step(PREVIOUS))
+        assert chain.result() == value
+
+    def test_step_that_is_sent_by_name_keeps_its_type(self, client, site, home):
+        @site.queue.job()
+        def price() -> Decimal:
+            return Decimal("1.50")
+
+        @site.queue.job()
+        def create() -> Invoice:
+            return Invoice(Decimal(1))
+
+        received = []
+        home.job(name="note")(lambda value: received.append(value))
+        work, note = client.jobs("work"), client.jobs("home").task("note").message(PREVIOUS)
+        self.run(client, site, home, work.task("price").message(), note)
+        chain = self.run(client, site, home, work.task("create").message(), note)
+        assert repr(received) == "[Decimal('1.50')]"
+        assert "needs the sender's task 'create'" in chain.status().counts.reason
+
     def test_other_values_wait_for_a_worker_that_knows_their_types(self, client, site, home):
         @site.queue.job()
         def price() -> Decimal:
@@ -397,6 +483,60 @@ def test_cancel_with_running_also_stops_a_running_step(site):
         assert chain.cancel(running=True)
         assert site.queue.handle(started[0]).status().state == "cancelled"
         may_end.set()
+
+
+@pytest.mark.parametrize("is_marked", [True, False], ids=["safe", "control"])
+@pytest.mark.parametrize("error", [ConnectionError(), Snooze(1)], ids=["retry", "snooze"])
+def test_running_step_of_a_cancelled_chain_does_not_start_again(
+    site, monkeypatch, error, is_marked
+):
+    if not is_marked:
+        cancel_call = protocol.cancel_call
+        monkeypatch.setattr(
+            protocol,
+            "cancel_call",
+            lambda *args, **options: cancel_call(*args, **options | {"is_step": False}),
+        )
+
+    @site.queue.job(backoff=1, expires=600)  # With an expiry, a retry also replaces the record.
+    def charge():
+        site.ran.append(this_job().id)
+        if chain.cancel():
+            raise error
+
+    chain = site.send(charge.message())
+    site.jobs.advance(5)
+    assert len(site.ran) == (1 if is_marked else 2)
+    assert site.queue.handle(site.ran[0]).status().state == ("cancelled" if is_marked else "done")
+    assert site.queue.count().retrying == 0
+
+
+def test_step_of_a_cancelled_chain_does_not_start_again_after_its_worker_dies(client, site):
+    other = client.jobs("other")
+    chain = site.send(other.job(name="note")(lambda: site.ran.append(1)).message())
+    site.jobs.run_due()
+    worker = protocol.WorkerIdentity("dies")
+    [claim] = run_sync(protocol.turn(client.port, other.binding.context, worker, 1, [])).claims
+    assert chain.cancel() == "cancelled"
+    assert other.handle(claim.id).status().state == "running"
+    DueJobs(other).advance(60)
+    assert (site.ran, other.handle(claim.id).status().state) == ([], "gone")
+
+
+def test_later_cancel_with_running_stops_the_remaining_step(client, site):
+    @site.queue.job()
+    def slow():
+        handle = site.queue.handle(chain.id)
+        site.ran += [handle.cancel(), handle.cancel()]
+        site.ran += [handle.cancel(running=True), handle.cancel(running=True)]
+        site.ran.append(site.queue.handle(this_job().id).status().state)
+
+    chain = site.send(slow.message())
+    site.jobs.run_due()
+    assert site.ran == ["cancelled", "gone", "stopped", "gone", "cancelled"]
+    assert client.command("PTTL", site.queue.binding.context.keys.result(chain.id)) > DAY_MS
+    with pytest.raises(JobFailed, match="was cancelled: by request"):
+        chain.result()
 
 
 @pytest.mark.parametrize("revokes", [False, True])

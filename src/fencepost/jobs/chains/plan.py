@@ -18,12 +18,14 @@ import msgspec
 
 from fencepost.errors import Refused
 from fencepost.jobs.encoding.chain import Link, Progress
-from fencepost.jobs.encoding.record import Unreadable
+from fencepost.jobs.encoding.record import Unreadable, parse_header
 
 MIN_MAX_SIZE: Final = 2**20
 """The bytes that a plan, a step with ``PREVIOUS`` or a chain's result may take in any queue."""
 MAX_UNPACKED_SIZE: Final = 2**28
 """The bytes that a plan or a stage may take in a worker's memory."""
+MIN_RESULT_TTL: Final = 600.0
+"""Seconds for which a result stays at least. It stops the send of a worker that was paused."""
 _DIGITS: Final = 6
 _FAILURE_STAGE: Final = 16**_DIGITS - 1
 _NAMED_TASKS: Final = 3
@@ -35,7 +37,6 @@ class Step(msgspec.Struct, array_like=True):
     Attributes:
         when: As in ``NewJob``. A delay counts from the sending of the stage.
         previous: The positions of the arguments that become the previous stage's result.
-        is_typed: Whether only the task's return annotation can rebuild its result.
     """
 
     queue: str
@@ -43,7 +44,11 @@ class Step(msgspec.Struct, array_like=True):
     when: str
     record: bytes
     previous: tuple[int, ...] = ()
-    is_typed: bool = False
+
+    @property
+    def result_ttl(self) -> float:
+        """Seconds for which the result stays once the chain has passed it."""
+        return max(parse_header(self.record).result_ttl_ms / 1000, MIN_RESULT_TTL)
 
 
 class Stage(msgspec.Struct, array_like=True):
@@ -99,6 +104,7 @@ class Plan(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         max_size: The limit for this plan, for a step with ``PREVIOUS`` and for the chain's result.
+            A worker whose queues have a larger ``max_body`` uses that.
         histories: The option ``history`` of each queue that has a step.
         django_call: The encoded ``TaskCall`` of a chain of Django's tasks.
     """
@@ -143,6 +149,10 @@ class Plan(msgspec.Struct, omit_defaults=True):
         """Return each queue of a stage, with the number of its steps."""
         return tuple(Counter(step.queue for step in self.stages[index].steps).items())
 
+    def stage_ids(self, prefix: str, index: int) -> StageIds:
+        """Return the ids of a stage in their short form."""
+        return StageIds(_append(prefix, index), self.sizes(index))
+
     def step_ids(self, prefix: str, index: int) -> list[StepId]:
         """Return the ids of a stage in the order of its steps. A stage outside the plan has none."""
         if not 0 <= index < len(self.stages):
@@ -155,9 +165,13 @@ class Plan(msgspec.Struct, omit_defaults=True):
             numbers[step.queue] += 1
         return ids
 
-    def ids_of_stages(self, prefix: str, indexes: Iterable[int]) -> list[StepId]:
-        """Return the ids of the steps of several stages."""
-        return [id for index in indexes for id in self.step_ids(prefix, index)]
+    def steps_of(self, prefix: str, indexes: Iterable[int]) -> dict[StepId, Step]:
+        """Return the steps of several stages by their ids. A stage outside the plan has none."""
+        steps: dict[StepId, Step] = {}
+        for index in indexes:
+            if ids := self.step_ids(prefix, index):
+                steps.update(zip(ids, self.stages[index].steps, strict=True))
+        return steps
 
     def first_with_steps(self, start: int) -> int:
         """Return the first stage from ``start`` on that is not empty, or the number of stages."""

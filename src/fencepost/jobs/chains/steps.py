@@ -9,11 +9,11 @@ from fencepost._core.iterables import batches, grouped
 from fencepost._core.keys import job_keys
 from fencepost._core.port import Port
 from fencepost.jobs import protocol
-from fencepost.jobs.chains.plan import StageIds, StepId
+from fencepost.jobs.chains.plan import Plan, StageIds, StepId
 from fencepost.jobs.encoding.chain import Progress
-from fencepost.jobs.encoding.record import unpack_for_display
+from fencepost.jobs.encoding.record import Unreadable, expiry_of, unpack_for_display
 from fencepost.jobs.protocol import FINAL_STATES, MAX_BATCH, QueueContext, ms
-from fencepost.jobs.scripts import JobStatus, ended_status
+from fencepost.jobs.scripts import CancelResult, JobStatus, ended_status
 
 READ_BATCH: Final = 100
 """The number of steps whose states are read at once. Each of them can have a large result."""
@@ -72,20 +72,30 @@ class Steps:
             size = min(4 * size, MAX_BATCH)
         return 0
 
-    async def keep_results(self, steps: Sequence[StepId], seconds: float) -> None:
-        """Set the TTL of the results that exist."""
-        for batch in batches(steps, MAX_BATCH):
-            keys = [self.queue(queue).keys.result(id) for queue, id in batch]
-            await self._io.all([commands.raw("PEXPIRE", key, ms(seconds)) for key in keys])
+    async def keep_results(self, ttls: Mapping[StepId, float]) -> None:
+        """Set the TTL of the results that exist, in seconds."""
+        for batch in batches(ttls.items(), MAX_BATCH):
+            calls = [commands.raw("PEXPIRE", self._result_key(id), ms(ttl)) for id, ttl in batch]
+            await self._io.all(calls)
 
-    async def cancel(self, steps: Sequence[StepId], running: bool) -> None:
-        """Cancel the waiting steps, and with ``running`` the running ones. Dead steps stay."""
+    async def delete_results(self, steps: Sequence[StepId]) -> None:
+        """Delete the results of up to ``READ_BATCH`` steps, so that they can be sent again."""
+        keys = self._result_keys(steps)
+        await self._io.all([commands.raw("DEL", *each) for each in keys.values()])
+
+    async def cancel(self, steps: Sequence[StepId], running: bool) -> set[CancelResult | None]:
+        """Cancel the waiting steps, and return the distinct results. Dead steps stay.
+
+        A running step is stopped with ``running``. Otherwise its attempt becomes its last.
+        """
+        results: set[CancelResult | None] = set()
         for batch in batches(steps, protocol.CANCEL_BATCH):
             calls = [
-                protocol.cancel_call(self.queue(queue), id, running, keep_dead=True)
+                protocol.cancel_call(self.queue(queue), id, running, keep_dead=True, is_step=True)
                 for queue, id in batch
             ]
-            await self._io.all(calls)
+            results.update(await self._io.all(calls))
+        return results
 
     async def _statuses(self, steps: Sequence[StepId]) -> list[JobStatus]:
         calls = [protocol.status_call(self.queue(queue), id) for queue, id in steps]
@@ -97,7 +107,28 @@ class Steps:
 
     def _result_keys(self, steps: Iterable[StepId]) -> dict[str, list[str]]:
         """Return the keys by queue, because each queue has its own cluster slot."""
-        return grouped((queue, self.queue(queue).keys.result(id)) for queue, id in steps)
+        return grouped((step.queue, self._result_key(step)) for step in steps)
+
+    def _result_key(self, step: StepId) -> str:
+        return self.queue(step.queue).keys.result(step.id)
+
+
+async def expiring_steps(io: Port, queue: QueueContext, progress: Progress) -> list[bytes]:
+    """Return the records of the steps that a dead chain's replay would run, and that can expire."""
+    try:
+        plan = Plan.of(progress)
+    except Unreadable:  # A damaged plan names no steps.
+        return []
+    steps = Steps(io, queue)
+    planned = plan.steps_of(progress.prefix, [progress.stage])
+    found = []
+    for batch in batches([id for id in planned if expiry_of(planned[id].record)], READ_BATCH):
+        states = await steps.states(batch)
+        reads = [commands.read("HGET", steps.queue(name).keys.bodies, id) for name, id in batch]
+        for id, status, record in zip(batch, states, await io.all(reads), strict=True):
+            if status.state in ("dead", "gone"):
+                found.append(record or planned[id].record)
+    return found
 
 
 async def read_chain(io: Port, queue: QueueContext, id: str) -> tuple[bytes, Progress | None]:

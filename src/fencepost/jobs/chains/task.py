@@ -6,8 +6,8 @@ from typing import Any, Final, TypeAlias, TypeGuard
 from fencepost._core.text import brief
 from fencepost._core.validate import Key
 from fencepost.errors import Refused
-from fencepost.jobs.chains.adapter import read_result
-from fencepost.jobs.chains.plan import MIN_MAX_SIZE, Plan, Stage, Step, new_prefix
+from fencepost.jobs.chains.plan import MIN_MAX_SIZE, MIN_RESULT_TTL, Plan, Stage, Step, new_prefix
+from fencepost.jobs.chains.results import read_chain_result
 from fencepost.jobs.encoding import record as records
 from fencepost.jobs.encoding.chain import CHAIN_TASK, MISPLACED_PREVIOUS, Progress
 from fencepost.jobs.encoding.record import Metadata
@@ -84,10 +84,15 @@ class BaseChainTask(Task[..., Any]):
         progress = Progress(plan.pack(), new_prefix(), is_named)
         metadata = Metadata(self._binding.hooks.headers_for(self.name), chain=progress)
         header = self._header if self._key is None else self._keyed_header(self._key())
+        # The chain's result is that of its last steps, so it stays for as long as they ask.
+        ttls = [step.result_ttl for stage in plan.stages[-1:] for step in stage.steps]
+        header = records.with_result_ttl(
+            header, max(self.options.result_ttl, MIN_RESULT_TTL, *ttls)
+        )
         return header + records.pack(self.name, (*plan.describe(0),), {}, plan.max_size, metadata)
 
     def _read_result(self, packed: bytes) -> Any:
-        return read_result(self._binding, packed)
+        return read_chain_result(self._binding, packed)
 
 
 def is_parallel(stage: object) -> TypeGuard[Iterable[object]]:
@@ -109,5 +114,4 @@ def _as_step(message: Message) -> Step:
         job, previous = message.incomplete, message.previous
     else:
         job, previous = message.new, ()
-    is_typed = task._has_own_signature and task._converter.has_typed_result
-    return Step(task._binding.name, task.name, job.when, job.record, previous, is_typed)
+    return Step(task._binding.name, task.name, job.when, job.record, previous)

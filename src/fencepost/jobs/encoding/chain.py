@@ -39,8 +39,9 @@ class Progress(msgspec.Struct, tag="chain", omit_defaults=True, frozen=True):
         prefix: The random start of the ids of all its steps.
         is_named: Whether the sender chose the chain's id, which another job may therefore reuse.
         stage: The index of the current stage.
+        is_sent: Whether that stage has been sent.
         started_ms: When the chain started or was last replayed.
-        since_ms: When the stage was sent, or when a worker first lacked a task to send it.
+        since_ms: When the stage was sent, or when a worker was first unable to send it.
         kept_ms: When the TTL of the results that the chain needs was last set.
         died_ms: The latest death among the steps that were dead at the chain's replay.
         failures: The number of times that the chain has failed.
@@ -53,6 +54,7 @@ class Progress(msgspec.Struct, tag="chain", omit_defaults=True, frozen=True):
     prefix: str
     is_named: bool = False
     stage: int = 0
+    is_sent: bool = False
     phase: Phase = Phase.NEW
     started_ms: int = 0
     since_ms: int = 0
@@ -62,6 +64,14 @@ class Progress(msgspec.Struct, tag="chain", omit_defaults=True, frozen=True):
     reason: str = ""
     traceback: str = ""
     is_cancelled: bool = False
+
+    @property
+    def first_needed(self) -> int:
+        """The first stage whose results a replay may need.
+
+        A replay sends steps of the last stage that was sent, which may take ``PREVIOUS``.
+        """
+        return self.stage - (1 if self.is_sent else 2)
 
 
 class Link(msgspec.Struct, tag="step", omit_defaults=True, frozen=True):

@@ -8,8 +8,8 @@ server cannot stall the polls. If that work is lost, a chain wakes later, or res
 import asyncio
 import contextlib
 import functools
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from fencepost._core.port import Port
@@ -17,7 +17,7 @@ from fencepost.errors import FencepostError, LeaseLost
 from fencepost.jobs import protocol
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.chains.adapter import Adapter
-from fencepost.jobs.chains.cancel import cancel_steps
+from fencepost.jobs.chains.cancel import cancel_steps, open_stages
 from fencepost.jobs.chains.plan import Plan, StageIds, StepId
 from fencepost.jobs.chains.run import Run
 from fencepost.jobs.chains.steps import Steps
@@ -35,18 +35,16 @@ from fencepost.jobs.worker.reporting import Reporter
 
 OUTAGE_DELAY: Final = 1.0
 ERROR_DELAY: Final = 5.0
-MIN_PASSED_TTL: Final = 600.0
-"""Seconds for which a passed result stays at least. It stops the send of a worker that was paused."""
 _MAX_STAGES: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class _Attempt:
-    """An attempt of a chain, with its stored position and the steps that it has passed."""
+    """An attempt of a chain, with its stored position and the TTL of each result that it has passed."""
 
     job: Job
     progress: Progress
-    passed: Sequence[StepId] = ()
+    passed: Mapping[StepId, float] = field(default_factory=dict)
 
 
 class Owner(Protocol):
@@ -70,6 +68,7 @@ class Chains:
     Attributes:
         awaited: The steps and the chains that have yet to be acknowledged, by epoch.
         background: The tasks that follow acknowledgements.
+        woken_queues: The queues in which a step or a chain has become due through this worker.
     """
 
     def __init__(self, owner: Owner, queue: QueueBase, executor: Executor) -> None:
@@ -79,6 +78,7 @@ class Chains:
         self._executor = executor
         self.awaited: dict[int, Link | _Attempt] = {}
         self.background: set[asyncio.Task[None]] = set()
+        self.woken_queues: set[str] = set()
         self._checking: set[StageIds] = set()
         self._changed: set[StageIds] = set()
         self._pending: dict[StageIds, int] = {}  # The steps from this number on have ended.
@@ -140,15 +140,16 @@ class Chains:
         if adapter_type is None:
             raise Unreadable("this worker cannot run a chain of Django's tasks")
         adapter = adapter_type(self._queue, plan, job, self._executor.in_thread)
-        wait = 0 if self._owner.burst else deploy_wait
-        run = Run(self._owner.port, adapter, progress, wait, self._ended.pop(job.stored, None))
+        ended = self._ended.pop(job.stored, None)
+        run = Run(self._owner.port, adapter, progress, deploy_wait, self._owner.burst, ended)
         # An interrupted attempt saves nothing, and so passes no stage.
         self.awaited[job.fence] = _Attempt(job, progress)
         outcome = await self._advance(job, run)
-        # A replay may need the results of the stage before the current one.
-        stop = len(plan.stages) if outcome.verdict == Verdict.DONE else run.progress.stage - 1
-        passed = plan.ids_of_stages(progress.prefix, range(progress.stage - 1, stop))
-        self.awaited[job.fence] = _Attempt(job, progress, passed)
+        self.woken_queues |= run.sent_to
+        stop = len(plan.stages) if outcome.verdict == Verdict.DONE else run.progress.first_needed
+        passed = plan.steps_of(progress.prefix, range(progress.first_needed, stop))
+        ttls = {id: step.result_ttl for id, step in passed.items()}
+        self.awaited[job.fence] = _Attempt(job, progress, ttls)
         if run.progress != progress and outcome.name not in ("done", "cancelled"):
             record = records.with_arguments(job.record, plan.describe(run.progress.stage))
             outcome.result = records.with_metadata(record, chain=run.progress)
@@ -187,14 +188,13 @@ class Chains:
             self._spawn(functools.partial(self._undo_if_cancelled, attempt.job, attempt.progress))
         elif attempt.passed:
             steps = Steps(self._owner.port, self._queue.context)
-            ttl = max(attempt.job.keep_ms / 1000, MIN_PASSED_TTL)
-            self._spawn(functools.partial(steps.keep_results, attempt.passed, ttl))
+            self._spawn(functools.partial(steps.keep_results, attempt.passed))
 
     async def _undo_if_cancelled(self, job: Job, progress: Progress) -> None:
         """Cancel the steps that an attempt may have sent after its chain was cancelled."""
         io, queue = self._owner.port, self._queue.context
         if (await protocol.status(io, queue, job.stored)).state == "cancelled":
-            await cancel_steps(io, queue, progress, running=False)
+            await cancel_steps(io, queue, open_stages(progress), running=False)
 
     # -- Steps
 
@@ -227,6 +227,7 @@ class Chains:
             self._checking.discard(stage)
             self._changed.discard(stage)
         if has_ended and await wake(self._owner.port, steps.queue(link.queue), link, stage):
+            self.woken_queues.add(link.queue)
             self._owner.wake()
 
     async def _has_ended(self, steps: Steps, stage: StageIds) -> bool:

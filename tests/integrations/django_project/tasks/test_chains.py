@@ -96,6 +96,47 @@ def test_failed_chain_names_the_error_and_one_replay_resumes_it():
     assert (calls[2:], result.return_value, result.attempts) == (["last"], "last", 2)
 
 
+def test_group_succeeds_although_its_results_are_too_large_together():
+    statuses = []
+
+    def note(task_result, **_):
+        statuses.append(task_result.status)
+
+    framework.signals.task_finished.connect(note)
+    result = chain.enqueue([step(echo, "x" * 400_000)] * 3, on_failure=step(echo, "clean up"))
+    run_due()
+    result.refresh()
+    assert (result.status, result.return_value, statuses) == (
+        "SUCCESSFUL",
+        None,
+        ["SUCCESSFUL"] * 4,
+    )
+    assert "it succeeded, but its result takes" in result.errors[0].traceback
+
+
+def test_suppressed_exception_gives_the_value_none():
+    @queue().middleware
+    def suppress(_job):
+        with contextlib.suppress(KeyError):
+            yield
+
+    results = [chain.enqueue(step(fail_until, 2)), fail_until.enqueue(2)]
+    results.append(chain.enqueue(step(fail_until, 2), step(echo, PREVIOUS)))
+    run_due()
+    for result in results:
+        result.refresh()
+        assert (result.status, result.return_value) == ("SUCCESSFUL", None)
+    assert calls == [None]
+
+
+def test_result_stays_for_the_result_ttl_of_the_last_step():
+    task_options(result_ttl=7 * 86_400)(echo)
+    result = chain.enqueue(step(echo, 1))
+    run_due()
+    key = queue().binding.context.keys.result(result.id)
+    assert queue().binding.client.command("TTL", key) > 6 * 86_400
+
+
 def test_key_drops_duplicates_until_the_chain_has_ended():
     def click():
         return chain.enqueue(step(echo, 1), step(later(echo), 2), key="split:7")

@@ -22,8 +22,9 @@ from fencepost.jobs import Job, JobFailed
 from fencepost.jobs.binding import QueueBinding
 from fencepost.jobs.chains.adapter import Adapter, InThread
 from fencepost.jobs.chains.plan import Plan, Stage, Step
+from fencepost.jobs.chains.results import plain_value
 from fencepost.jobs.encoding.chain import Progress, with_value
-from fencepost.jobs.encoding.record import Unreadable, unpack, unpack_value, with_call
+from fencepost.jobs.encoding.record import unpack, with_call
 
 
 def call_of(plan: Plan) -> TaskCall:
@@ -49,7 +50,7 @@ class DjangoAdapter(Adapter):
 
     def value_of(self, step: Step, result: bytes) -> Any:
         """Return what a step has returned, or raise ``Unreadable``."""
-        _, value = unpack_value(result)
+        _, value = plain_value(result) or records.SUPPRESSED
         return json.loads(value)
 
     def with_previous(self, step: Step, value: Any) -> bytes:
@@ -67,18 +68,19 @@ class DjangoAdapter(Adapter):
             (time.time(), json.dumps(values if stage.is_parallel else values[0]))
         )
 
+    def missing_result(self, reason: str) -> bytes:
+        """Return None as the value, because a ``TaskResult`` that has succeeded needs one."""
+        return self.pack_result((time.time(), "null"))
+
     async def on_running(self, progress: Progress) -> None:
         """Record the attempt, which makes the result ``RUNNING``."""
         await self.in_thread(functools.partial(self._save, progress, None, UNFINISHED_TTL))
 
-    async def on_done(self, progress: Progress, result: bytes) -> None:
-        """Record the end, and send ``task_finished``."""
-        try:
-            _, value = unpack_value(result)
-        except Unreadable as error:
-            await self.on_failed(progress, JobFailed(f"it succeeded, but {error}", state="done"))
-        else:
-            await self.in_thread(functools.partial(self._finish, progress, None, value))
+    async def on_done(self, progress: Progress, result: bytes, missing: str) -> None:
+        """Record the end, and send ``task_finished``. An error explains a ``missing`` value."""
+        _, value = plain_value(result)
+        error = JobFailed(f"it succeeded, but {missing}", state="done") if missing else None
+        await self.in_thread(functools.partial(self._finish, progress, "SUCCESSFUL", error, value))
 
     async def on_failed(self, progress: Progress, error: Exception) -> None:
         """Record the error, and send ``task_finished``."""
@@ -87,15 +89,15 @@ class DjangoAdapter(Adapter):
             try:
                 raise error
             except Exception:  # The framework logs the exception that is being handled.
-                self._finish(progress, error, "null")
+                self._finish(progress, "FAILED", error, "null")
 
         await self.in_thread(finish)
 
-    def _finish(self, progress: Progress, error: Exception | None, value: str) -> None:
+    def _finish(self, progress: Progress, status: str, error: Exception | None, value: str) -> None:
         record = self._save(progress, error, self.job.keep_ms / 1000)
         if not self.job.lost:
             with reporting(self.job.id), restoring_schemas():
-                result = record.result("FAILED" if error else "SUCCESSFUL", time.time(), value)
+                result = record.result(status, time.time(), value)
                 signals.task_finished.send_robust(self._sender, task_result=result)
 
     def _save(self, progress: Progress, error: Exception | None, ttl: float) -> Record:

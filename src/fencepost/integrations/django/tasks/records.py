@@ -30,6 +30,8 @@ from fencepost.port import command, run_sync, script
 
 UNFINISHED_TTL: Final = 30 * 86_400.0
 """Seconds for which the record of a due task is kept. A worker restores it from the job."""
+SUPPRESSED: Final = (None, "null")
+"""The finishing time and the value of a task whose exception a middleware has suppressed."""
 _RECENT_ATTEMPTS: Final = 3
 CHAIN_PATH: Final = f"{__package__}.chain_task.run_chain"
 
