@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import threading
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NoReturn, Protocol, TextIO
@@ -142,6 +143,11 @@ class WorkerService:
         """The number of timed-out or cancelled handlers that are still running."""
         return sum(worker.abandoned for worker in self.workers)
 
+    def counts(self, queue: QueueBase) -> Counter[str]:
+        """Return the counters of a queue's workers in the latest ``run``."""
+        workers = [each for each in self.workers if each._queue is queue]  # noqa: SLF001
+        return sum((each.counts for each in workers), Counter[str]())
+
     async def run(
         self,
         queues: Mapping[QueueBase, Sequence[str]],
@@ -167,6 +173,8 @@ class WorkerService:
         try:
             if not self.stopping:
                 await self._run_until_stopped(relays)
+            if self.options.burst:
+                await self._finish_chains(queues, metrics)
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         if self._restart and self._restart.pending:
@@ -200,7 +208,10 @@ class WorkerService:
             watchdog.cancel()
 
     def _create_workers(
-        self, queues: Mapping[QueueBase, Sequence[str]], metrics: MetricsSink | None
+        self,
+        queues: Mapping[QueueBase, Sequence[str]],
+        metrics: MetricsSink | None,
+        has_schedules: bool = True,
     ) -> list[AsyncWorker]:
         options = self.options
         slots = options.concurrency or options.total_concurrency or 10
@@ -223,7 +234,16 @@ class WorkerService:
             pools = [self._create_pool([child], processes, metrics) for child in children]
             executors = [PoolExecutor(pool, 0, processes) for pool in pools]
         return [
-            AsyncWorker(queue, slots, options.grace, options.name, executor, shared, self._restart)
+            AsyncWorker(
+                queue,
+                slots,
+                options.grace,
+                options.name,
+                executor,
+                shared,
+                self._restart,
+                has_schedules,
+            )
             for queue, executor in zip(queues, executors, strict=True)
         ]
 
@@ -257,6 +277,26 @@ class WorkerService:
             finally:
                 for relay in relays:
                     relay.stop()
+
+    async def _finish_chains(
+        self, queues: Mapping[QueueBase, Sequence[str]], metrics: MetricsSink | None
+    ) -> None:
+        """Continue a burst in the queues to which a chain has given work, perhaps after their end.
+
+        Only chains cause a further round. Schedules do not run again, because they could keep
+        sending chains.
+        """
+        workers = self.workers
+        while not self.stopping:
+            names = {name for each in workers for name in each._woken_queues}  # noqa: SLF001
+            woken = {queue: child for queue, child in queues.items() if queue.name in names}
+            if not woken:
+                return
+            workers = self._create_workers(woken, metrics, has_schedules=False)
+            self.workers = [*self.workers, *workers]
+            async with asyncio.TaskGroup() as group:
+                for each in [] if self.stopping else workers:
+                    group.create_task(each.run(burst=True, signals=False))
 
 
 async def _wait_for_first_round(relays: Sequence[AnyRelay]) -> None:

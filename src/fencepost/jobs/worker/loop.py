@@ -62,6 +62,7 @@ class WorkerLoop:
         burst: Whether to stop as soon as no job is ready.
         shared: A limit on running jobs that the worker shares with others.
         restart: Replaces the process if a job hangs.
+        has_schedules: Whether to enqueue the due runs of the queue's schedules.
     """
 
     def __init__(
@@ -73,12 +74,14 @@ class WorkerLoop:
         burst: bool,
         shared: SharedSlots | None = None,
         restart: Restart | None = None,
+        has_schedules: bool = True,
     ) -> None:
         self._queue = queue.binding
         self._tasks = queue.tasks
         self._executor = executor
         self._identity = WorkerIdentity(name)
         self._grace = grace
+        self._has_schedules = has_schedules
         self.burst = burst
         self.reporter = Reporter(queue.binding)
         self.chains = Chains(self, queue, executor)
@@ -167,7 +170,8 @@ class WorkerLoop:
         self._tasks.schedulers.add(self)
         stack.callback(self._tasks.schedulers.discard, self)
         port, queue, tasks = self._port, self._queue, self._tasks
-        self._scheduler = Scheduler(port, queue.context, tasks.schedules, self.reporter.counts)
+        schedules = tasks.schedules if self._has_schedules else ()
+        self._scheduler = Scheduler(port, queue.context, schedules, self.reporter.counts)
         self._idle = IdleCheck(port, queue.context.keys, self._identity.name)
         self.maintenance = Maintenance(port, queue, tasks)
         name, max_body = self._identity.name, queue.options.max_body
