@@ -1,5 +1,6 @@
 """Chains of native jobs: their stages, their results and each of their outcomes."""
 
+import asyncio
 import contextlib
 import os
 import threading
@@ -15,10 +16,10 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from fencepost import Client, Refused
-from fencepost._core.port import run_sync
 from fencepost.jobs import PREVIOUS, Cancel, ConcurrencyLimit, JobFailed, Snooze, protocol, this_job
 from fencepost.jobs.chains import cancel, run
 from fencepost.jobs.encoding.record import unpack
+from fencepost.jobs.worker.chains import Chains
 from fencepost.observe.jobs import JobSent
 from fencepost.testing import AsyncDueJobs, DueJobs
 from support.until import TIMEOUT, until_sync
@@ -485,18 +486,13 @@ def test_cancel_with_running_also_stops_a_running_step(site):
         may_end.set()
 
 
-@pytest.mark.parametrize("is_marked", [True, False], ids=["safe", "control"])
+@pytest.mark.parametrize("is_protected", [True, False], ids=["safe", "control"])
 @pytest.mark.parametrize("error", [ConnectionError(), Snooze(1)], ids=["retry", "snooze"])
 def test_running_step_of_a_cancelled_chain_does_not_start_again(
-    site, monkeypatch, error, is_marked
+    site, monkeypatch, error, is_protected
 ):
-    if not is_marked:
-        cancel_call = protocol.cancel_call
-        monkeypatch.setattr(
-            protocol,
-            "cancel_call",
-            lambda *args, **options: cancel_call(*args, **options | {"is_step": False}),
-        )
+    if not is_protected:
+        monkeypatch.setattr(Chains, "_cancel_with_chain", lambda *_: asyncio.sleep(0))
 
     @site.queue.job(backoff=1, expires=600)  # With an expiry, a retry also replaces the record.
     def charge():
@@ -506,37 +502,11 @@ def test_running_step_of_a_cancelled_chain_does_not_start_again(
 
     chain = site.send(charge.message())
     site.jobs.advance(5)
-    assert len(site.ran) == (1 if is_marked else 2)
-    assert site.queue.handle(site.ran[0]).status().state == ("cancelled" if is_marked else "done")
+    assert len(site.ran) == (1 if is_protected else 2)
+    assert site.queue.handle(site.ran[0]).status().state == (
+        "cancelled" if is_protected else "done"
+    )
     assert site.queue.count().retrying == 0
-
-
-def test_step_of_a_cancelled_chain_does_not_start_again_after_its_worker_dies(client, site):
-    other = client.jobs("other")
-    chain = site.send(other.job(name="note")(lambda: site.ran.append(1)).message())
-    site.jobs.run_due()
-    worker = protocol.WorkerIdentity("dies")
-    [claim] = run_sync(protocol.turn(client.port, other.binding.context, worker, 1, [])).claims
-    assert chain.cancel() == "cancelled"
-    assert other.handle(claim.id).status().state == "running"
-    DueJobs(other).advance(60)
-    assert (site.ran, other.handle(claim.id).status().state) == ([], "gone")
-
-
-def test_later_cancel_with_running_stops_the_remaining_step(client, site):
-    @site.queue.job()
-    def slow():
-        handle = site.queue.handle(chain.id)
-        site.ran += [handle.cancel(), handle.cancel()]
-        site.ran += [handle.cancel(running=True), handle.cancel(running=True)]
-        site.ran.append(site.queue.handle(this_job().id).status().state)
-
-    chain = site.send(slow.message())
-    site.jobs.run_due()
-    assert site.ran == ["cancelled", "gone", "stopped", "gone", "cancelled"]
-    assert client.command("PTTL", site.queue.binding.context.keys.result(chain.id)) > DAY_MS
-    with pytest.raises(JobFailed, match="was cancelled: by request"):
-        chain.result()
 
 
 @pytest.mark.parametrize("revokes", [False, True])

@@ -149,10 +149,6 @@ class Plan(msgspec.Struct, omit_defaults=True):
         """Return each queue of a stage, with the number of its steps."""
         return tuple(Counter(step.queue for step in self.stages[index].steps).items())
 
-    def stage_ids(self, prefix: str, index: int) -> StageIds:
-        """Return the ids of a stage in their short form."""
-        return StageIds(_append(prefix, index), self.sizes(index))
-
     def step_ids(self, prefix: str, index: int) -> list[StepId]:
         """Return the ids of a stage in the order of its steps. A stage outside the plan has none."""
         if not 0 <= index < len(self.stages):

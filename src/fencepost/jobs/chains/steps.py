@@ -13,7 +13,7 @@ from fencepost.jobs.chains.plan import Plan, StageIds, StepId
 from fencepost.jobs.encoding.chain import Progress
 from fencepost.jobs.encoding.record import Unreadable, expiry_of, unpack_for_display
 from fencepost.jobs.protocol import FINAL_STATES, MAX_BATCH, QueueContext, ms
-from fencepost.jobs.scripts import CancelResult, JobStatus, ended_status
+from fencepost.jobs.scripts import JobStatus, ended_status
 
 READ_BATCH: Final = 100
 """The number of steps whose states are read at once. Each of them can have a large result."""
@@ -83,19 +83,14 @@ class Steps:
         keys = self._result_keys(steps)
         await self._io.all([commands.raw("DEL", *each) for each in keys.values()])
 
-    async def cancel(self, steps: Sequence[StepId], running: bool) -> set[CancelResult | None]:
-        """Cancel the waiting steps, and return the distinct results. Dead steps stay.
-
-        A running step is stopped with ``running``. Otherwise its attempt becomes its last.
-        """
-        results: set[CancelResult | None] = set()
+    async def cancel(self, steps: Sequence[StepId], running: bool) -> None:
+        """Cancel the waiting steps, and with ``running`` the running ones. Dead steps stay."""
         for batch in batches(steps, protocol.CANCEL_BATCH):
             calls = [
-                protocol.cancel_call(self.queue(queue), id, running, keep_dead=True, is_step=True)
+                protocol.cancel_call(self.queue(queue), id, running, keep_dead=True)
                 for queue, id in batch
             ]
-            results.update(await self._io.all(calls))
-        return results
+            await self._io.all(calls)
 
     async def _statuses(self, steps: Sequence[StepId]) -> list[JobStatus]:
         calls = [protocol.status_call(self.queue(queue), id) for queue, id in steps]

@@ -19,11 +19,7 @@ local function reclaim(q, now_ms, batch)
     redis.call('HDEL', q.claims, id)
     local record = redis.call('HGET', q.bodies, id)
     log_attempt(q, 'L', id, now_ms, claim, record)
-    if is_last_attempt(claim) then -- It gets no result, because this script was not passed that key.
-      redis.call('HDEL', q.bodies, id)
-      redis.call('HDEL', q.counts, id)
-      log_event(q, 'C', id, now_ms, '0')
-    elseif record then
+    if record then
       clear_direct_mark(q, id, record)
       local _, priority, max_crashes, window, key = parse_header(record)
       local tries, crashes, unseen, reason = parse_counts(redis.call('HGET', q.counts, id))

@@ -23,11 +23,6 @@ local function clear_direct_mark(q, id, record)
   if unmarked then redis.call('HSET', q.bodies, id, unmarked) end
 end
 
--- A leading zero in a claim's start time marks a job that must not start again. 2.1.0 can still read that claim.
-local function as_last_attempt(claim) return (claim:gsub('^(%d+ %d+ )0?', '%10')) end
-
-local function is_last_attempt(claim) return claim:find('^%d+ %d+ 0%d') end
-
 -- Returns the failed attempts, crashes, unconfirmed lost claims and last failure reason of a job.
 local function parse_counts(text)
   local tries, crashes, unseen, reason = (text or ''):match('^(%d+) (%d+) (%d+) (.*)$')

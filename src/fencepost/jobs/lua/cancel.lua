@@ -1,30 +1,25 @@
--- cancel: remove a job. A running job is removed only if `running` is 1. With 2, its attempt becomes its last.
+-- cancel: remove a job. A running job is removed only if `running` is 1.
 -- KEYS   JobKeys.all and then result {ns:jobs:queue}:R:id…
--- ARGV   id, running, channel, keep_dead, digest, version, stages
+-- ARGV   id, running, channel, keep_dead, digest, version, is_chain
 -- needs: keys, clock, record, position, history, debounce, result, version
 -- flags: allow-oom
 -- ->     CANCELLED    The job was not running and has been removed.
 -- ->     STOPPED      The job's claim was revoked. Its acknowledgement will be rejected.
--- ->     RUNNING      The job is running, and stays.
--- ->     CHAIN        `stages` is 0, and the job is a chain, whose steps the caller must read first. Nothing changed.
---                     If `running` is 1, a cancelled chain counts too. Its result has a null byte and `stages`.
+-- ->     RUNNING      The job is running. Nothing changed.
+-- ->     CHAIN        The job is a chain, whose steps the caller must read first, and `is_chain` is 0. Nothing changed.
 -- ->     GONE         The job is not in the queue, is dead while `keep_dead` is 1, or differs from a given `digest` or `version`.
 local id, running, channel, keep_dead = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
-local digest, version, stages = ARGV[5], ARGV[6], ARGV[7]
+local digest, version, is_chain = ARGV[5], ARGV[6], ARGV[7]
 
 local q, result = all_keys(KEYS), KEYS[#KEYS]
 q.history_size = redis.call('EXISTS', q.history)
 local _, now_ms = clock()
 q.channel, q.now_ms = channel, now_ms
 local record = redis.call('HGET', q.bodies, id)
-if not record and running == '1' and stages == '0' and redis.call('GETRANGE', result, 0, 1) == 'C\0' then
-  return {'CHAIN'}
-end
 if not record then return {'GONE'} end
 if keep_dead == '1' and redis.call('ZSCORE', q.dead, id) then return {'GONE'} end
-if stages == '0' and task_of(record) == 'fencepost.chain' then return {'CHAIN'} end
+if is_chain ~= '1' and task_of(record) == 'fencepost.chain' then return {'CHAIN'} end
 local runs = redis.call('HGET', q.claims, id)
-if runs and running == '2' then redis.call('HSET', q.claims, id, as_last_attempt(runs)) end
 if runs and running ~= '1' then return {'RUNNING'} end
 if digest ~= '' and redis.sha1hex(record) ~= digest then return {'GONE'} end
 if version ~= '' and job_version(q, id, record) ~= version then return {'GONE'} end
@@ -40,6 +35,6 @@ redis.call('HDEL', q.counts, id)
 local _, _, _, window, key, keep_ms = parse_header(record)
 if redis.call('HGET', q.unique, key) == id then redis.call('HDEL', q.unique, key) end
 if window ~= '-' then release_successor(q, id, key, now_ms) end
-store_result(q, id, result, keep_ms, 'C', stages == '0' and '' or '\0' .. stages)
+store_result(q, id, result, keep_ms, 'C', '')
 if runs then log_attempt(q, 'C', id, now_ms, runs, record) else log_event(q, 'C', id, now_ms, '0') end
 return {runs and 'STOPPED' or 'CANCELLED'}

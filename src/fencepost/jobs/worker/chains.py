@@ -17,7 +17,7 @@ from fencepost.errors import FencepostError, LeaseLost
 from fencepost.jobs import protocol
 from fencepost.jobs.base import QueueBase
 from fencepost.jobs.chains.adapter import Adapter
-from fencepost.jobs.chains.cancel import cancel_steps, open_stages
+from fencepost.jobs.chains.cancel import cancel_steps
 from fencepost.jobs.chains.plan import Plan, StageIds, StepId
 from fencepost.jobs.chains.run import Run
 from fencepost.jobs.chains.steps import Steps
@@ -105,6 +105,8 @@ class Chains:
                     self._after_chain(attempt, is_applied)
                 case Link() as link if is_applied and ack.verdict in ENDINGS:
                     self._after_step(link, ack, claimed)
+                case Link() as link if is_applied:
+                    self._spawn(functools.partial(self._cancel_with_chain, link, ack.id))
 
     async def close(self) -> None:
         """Stop the background work."""
@@ -194,7 +196,7 @@ class Chains:
         """Cancel the steps that an attempt may have sent after its chain was cancelled."""
         io, queue = self._owner.port, self._queue.context
         if (await protocol.status(io, queue, job.stored)).state == "cancelled":
-            await cancel_steps(io, queue, open_stages(progress), running=False)
+            await cancel_steps(io, queue, progress, running=False)
 
     # -- Steps
 
@@ -205,6 +207,13 @@ class Chains:
             and link.queue == self._queue.name
             and not link.is_named
         )
+
+    async def _cancel_with_chain(self, link: Link, id: str) -> None:
+        """Cancel a step that waits again, if its chain was cancelled while the step was running."""
+        io = self._owner.port
+        steps = Steps(io, self._queue.context)
+        if (await protocol.status(io, steps.queue(link.queue), link.id)).state == "cancelled":
+            await steps.cancel([StepId(self._queue.name, id)], running=False)
 
     def _after_step(self, link: Link, ack: Ack, claimed: set[str]) -> None:
         if link.queue == self._queue.name and link.id in claimed:  # The chain will see this end.
