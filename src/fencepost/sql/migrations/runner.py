@@ -244,7 +244,7 @@ def _run_revisions(
     # If tables were dropped but the version table was not, replay the history to recreate them.
     start = status.revision if status.installed and status.revision != status.head else None
     scripts = ScriptDirectory(str(schema.folder), version_locations=[str(schema.folder)])
-    pending = reversed(list(scripts.iterate_revisions("head", start)))
+    pending = list(scripts.iterate_revisions("head", start))[::-1]
     additive = sorted(
         script.revision
         for script in scripts.walk_revisions()
@@ -254,13 +254,17 @@ def _run_revisions(
     has_new_table = output is not None and start is None
 
     def steps(*_: object) -> Iterator[MigrationStep]:
-        is_recorded = False
+        # On MySQL, a running process sees each step, so it must see the record first. Elsewhere the
+        # record comes last, because its lock would block those processes until the commit.
+        records_first = dialects.is_mysql(connection.dialect)
+        needs_record = any(script.revision in additive for script in pending)
         for script in pending:
-            # On MySQL, a running process sees each step, so it must see the record first.
-            if script.revision in additive and not is_recorded:
+            if needs_record and records_first and script.revision in additive:
                 _record_additive(migration, schema, additive, has_new_table)
-                is_recorded = True
+                needs_record = False
             yield MigrationStep.upgrade_from_script(scripts.revision_map, script)
+        if needs_record:
+            _record_additive(migration, schema, additive, has_new_table)
 
     options: dict[str, Any] = {
         "fn": steps,
