@@ -58,7 +58,9 @@ def find_unreadable(connection: Connection, tables: LikeTables) -> Unreadable | 
             "with a migration. Otherwise declare it with the name and the type that it has"
         )
         return Unreadable(_with_reason(problem, error))
-    return _find_incomparable(connection, tables)
+    return (
+        _find_incomparable(connection, tables) if connection.dialect.name == "postgresql" else None
+    )
 
 
 def _find_incomparable(connection: Connection, tables: LikeTables) -> Unreadable | None:
