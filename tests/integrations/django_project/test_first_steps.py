@@ -193,7 +193,7 @@ def test_staff_see_and_replay_jobs_in_the_admin(site, interface, admin):
         page.get_by_role("button", name="Pause").click()  # A refresh has replaced this form.
         expect(page.get_by_role("status")).to_contain_text("The queue was paused.")
         page.goto(pause)  # The sign-in page returns like this to an action that it has interrupted.
-        expect(page).to_have_url(root)
+        expect(page.get_by_role("status")).to_contain_text("“Pause” was not done")
         page.get_by_role("link", name="Admin").click()
         expect(page).to_have_url(admin)
     assert errors == []

@@ -30,6 +30,7 @@ from django.views.debug import ExceptionReporter
 
 from fencepost import Unavailable
 from fencepost.dashboard.blocking import BlockingMonitor, Visit
+from fencepost.dashboard.site import Site
 from fencepost.integrations.django import get_client
 from fencepost.integrations.django.mail import (
     QueuedBackend,
@@ -531,7 +532,8 @@ def test_operators_see_recipients_and_no_content(smtp, work, caplog, monkeypatch
     calls = [("list", "default"), ("dead", "default"), ("stats", "default")]
     calls.append(("show", "default", job["id"]))
     shown = [jobs(*call, *flag) for call in calls for flag in ([], ["--json"])]
-    visit = Visit(BlockingMonitor(get_client()), True, "ann", "", "")
+    site = Site("ann", "", "", zone=None, log=None, outbox=None, tasks=(), cache_aliases=())
+    visit = Visit(BlockingMonitor(get_client()), True, site)
     for path, query in [("/job", f"id={job['id']}"), ("/queue", "state=unfinished")]:
         scope = {"method": "GET", "root_path": "", "path": path, "headers": []}
         page = visit.respond({**scope, "query_string": f"name=default&{query}".encode()}, b"")

@@ -92,7 +92,8 @@ class DjangoSite(Site):
         self.enter_context(override_settings(FENCEPOST=settings.FENCEPOST | {"LIKES": likes}))
         types = apps.get_model("contenttypes", "ContentType").objects
         if self.database.is_new:
-            call_command("migrate", run_syncdb=True, verbosity=0)
+            with override_settings(SILENCED_SYSTEM_CHECKS=["fencepost.E010"]):  # Corrected below.
+                call_command("migrate", run_syncdb=True, verbosity=0)
             if connection.vendor == "mysql":  # The default collation takes all emoji for equal.
                 with connection.cursor() as cursor:
                     cursor.execute(

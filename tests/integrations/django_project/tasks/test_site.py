@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 import django
 import pytest
 
+from fencepost.jobs.encoding.record import MAIL_TASK
 from support import preloaded
 
 FRAMEWORK = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
@@ -127,7 +128,7 @@ def test_site_needs_neither_celery_nor_beat(manage, smtp):
     assert not smtp.mails
     output = manage("fencepost_worker", "--burst", "--verbosity", "2")
 
-    paths = ["blog.tasks.fetch", "blog.tasks.refresh", "blog.views.clean"]
+    paths = ["blog.tasks.fetch", "blog.tasks.refresh", "blog.views.clean", MAIL_TASK]
     assert f"working on default: {', '.join(paths)}\n" in output
     assert re.search(r"clean \(0 3 \* \* \* Asia/Tokyo\): next run at \S+ 03:00:00 JST", output)
     next_run = re.search(r"refresh \(every 14h\): next run at (.*) UTC", output)[1]
