@@ -66,6 +66,27 @@ async def test_burst_follows_a_chain_through_its_queues(aclient):
     assert service.counts(second)["done"] == 2
 
 
+async def test_burst_repeats_no_hook_for_a_chain(aclient):
+    first, second = aclient.jobs("first"), aclient.jobs("second")
+    events = []
+
+    @second.on_shutdown
+    async def close():
+        events.append("closed")
+
+    @first.job()
+    async def outlast():
+        await until(lambda: events)
+
+    @second.job()
+    async def use():
+        events.append("used")
+
+    await first.chain.send(outlast.message(), use.message())
+    await WorkerService(ServiceOptions(burst=True)).run({first: [], second: []}, [])
+    assert (events, (await second.count()).ready) == (["closed"], 1)
+
+
 async def test_burst_repeats_neither_for_other_jobs_nor_with_schedules(aclient, monkeypatch):
     first, second = aclient.jobs("first"), aclient.jobs("second")
     scheduled = []

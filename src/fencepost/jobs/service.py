@@ -284,9 +284,14 @@ class WorkerService:
         """Continue a burst in the queues to which a chain has given work, perhaps after their end.
 
         Only chains cause a further round. Schedules do not run again, because they could keep
-        sending chains.
+        sending chains. Nor does a queue with start-up or shutdown hooks, which may not be repeatable.
         """
         workers = self.workers
+        queues = {
+            queue: child
+            for queue, child in queues.items()
+            if not (queue.binding.hooks.startup or queue.binding.hooks.shutdown)
+        }
         while not self.stopping:
             names = {name for each in workers for name in each._woken_queues}  # noqa: SLF001
             woken = {queue: child for queue, child in queues.items() if queue.name in names}

@@ -509,6 +509,27 @@ def test_running_step_of_a_cancelled_chain_does_not_start_again(
     assert site.queue.count().retrying == 0
 
 
+def test_replayed_step_keeps_its_retries_after_another_has_cancelled_the_chain(site):
+    errors = [ConnectionError(), ValueError()]
+
+    @site.queue.job(backoff=1, no_retry_on=ValueError)
+    def flaky():
+        site.ran.append(this_job().id)
+        if errors:
+            raise errors.pop()
+
+    @site.queue.job()
+    def give_up():
+        raise Cancel("nothing to do")
+
+    chain = site.send([flaky.message(), give_up.message()])
+    site.jobs.run_due()
+    assert chain.status().state == "cancelled"
+    site.queue.dead.replay(site.ran[0])
+    site.jobs.advance(5)
+    assert site.queue.handle(site.ran[0]).status().state == "done"
+
+
 @pytest.mark.parametrize("revokes", [False, True])
 def test_cancel_meets_a_chain_that_is_sending_a_stage(site, monkeypatch, revokes):
     monkeypatch.setattr(cancel, "ATTEMPT_WAIT", 0 if revokes else TIMEOUT)

@@ -212,7 +212,9 @@ class Chains:
         """Cancel a step that waits again, if its chain was cancelled while the step was running."""
         io = self._owner.port
         steps = Steps(io, self._queue.context)
-        if (await protocol.status(io, steps.queue(link.queue), link.id)).state == "cancelled":
+        status = await protocol.status(io, steps.queue(link.queue), link.id)
+        # With a reason, one of its steps has ended the chain. An operator may then replay another.
+        if status.state == "cancelled" and not status.outcome:
             await steps.cancel([StepId(self._queue.name, id)], running=False)
 
     def _after_step(self, link: Link, ack: Ack, claimed: set[str]) -> None:
