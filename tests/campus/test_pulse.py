@@ -182,7 +182,9 @@ async def test_poll_finds_a_reminder_that_a_job_has_delivered(api, monkeypatch, 
         assert not await is_found()
 
 
-async def test_delivered_reminder_costs_a_poll_no_query(api, monkeypatch):
+@pytest.mark.parametrize("shown", [10, 0], ids=["shown", "beyond the list"])
+async def test_delivered_reminder_costs_a_poll_no_query(api, monkeypatch, shown):
+    monkeypatch.setattr(bookings, "_REMINDERS_SHOWN", shown)
     monkeypatch.setattr(bookings, "_SHORTEST_TTL", 0.001)
     await api.put(f"{URL}/reminders/ada", json=RULE | {"days": 30})
     await campus(api).reservations._write(seats.remind, 13)

@@ -156,6 +156,8 @@ def _job_times(member: Member) -> list[datetime | None]:
         for each in member.listed
         if each.starts_at > now and (each.id, each.starts_at) not in delivered
     ]
+    if len(member.reminded) >= _REMINDERS_SHOWN:  # A delivered one may be missing from that list.
+        awaited = [due for due in awaited if due and due > now]
     return [*(until for *_, until in member.seats), *awaited]
 
 
