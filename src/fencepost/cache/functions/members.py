@@ -24,7 +24,7 @@ class Members(dict[str, Any]):
 
     def keys(self) -> Any:
         """Return the names, for a copy."""
-        return [_ForCopy(name) if name == "many" else name for name in self]
+        return dict.fromkeys(_ForCopy(name) if name == "many" else name for name in self).keys()
 
     def __getitem__(self, name: str) -> Any:
         return _refuse_many if type(name) is _ForCopy else super().__getitem__(name)

@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from django import db, forms
 from django.contrib import admin, messages
+from django.contrib.admin.models import LogEntry
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.http import Http404, HttpResponse, HttpResponseRedirect
@@ -150,7 +151,10 @@ class ScheduleAdmin(admin.ModelAdmin):
 
     def _run(self, request: Any, row: Schedule) -> None:
         # If the database fails, it must do so before the task is sent.
-        entry = self.log_change(request, row, "Requested a run, which was not confirmed.")
+        logged = self.log_change(request, row, "Requested a run, which was not confirmed.")
+        entry = LogEntry.objects.filter(
+            pk=getattr(logged, "pk", None)
+        )  # A subclass may return None.
         try:
             was_sent = runs.run_now(row)
         except OutcomeUnknown as error:
@@ -164,8 +168,7 @@ class ScheduleAdmin(admin.ModelAdmin):
             self.message_user(request, text, messages.ERROR)
         else:
             if was_sent:
-                entry.change_message = "Ran it now."
-                entry.save(update_fields=["change_message"])
+                entry.update(change_message="Ran it now.")
                 self.message_user(request, f"A run of “{row}” was enqueued.", messages.SUCCESS)
             else:
                 entry.delete()

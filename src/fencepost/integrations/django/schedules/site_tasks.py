@@ -43,7 +43,7 @@ def find(path: str, args: object, kwargs: object) -> Any:
     try:
         json.dumps([args, kwargs], allow_nan=False, default=str)  # No database stores NaN as JSON.
         check_arguments(task, args, kwargs)
-    except ValueError as error:
+    except (TypeError, ValueError) as error:
         raise ValidationError({"kwargs" if kwargs and not args else "args": str(error)}) from None
     return task
 
