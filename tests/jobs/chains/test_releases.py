@@ -123,6 +123,7 @@ def test_removed_field_fails_the_chain_after_the_wait_until_it_is_ignored(releas
     DueJobs(without.home).advance(30)
     with pytest.raises(JobFailed, match=r"Quote.currency; .* ignore_fields= of task 'charge'"):
         chain.result()
+    DueJobs(without.work).run_due()  # Otherwise on_failure would run beside the replayed stage.
     repaired = release(None, OldQuote, OldQuote, ignore_fields=["currency"])
     repaired.home.dead.replay(chain.id)
     repaired.finish()
