@@ -13,12 +13,12 @@ from django.utils import timezone
 from fencepost import Refused
 from fencepost.integrations.django import outbox
 from fencepost.integrations.django.tasks import chain, framework, step, task_options
-from fencepost.integrations.django.tasks.options import declared
 from fencepost.jobs import PREVIOUS, ConcurrencyLimit
 from fencepost.testing import DueJobs
 from integrations.django_project.forum import tasks
 from integrations.django_project.forum.models import Member
 from integrations.django_project.forum.tasks import calls, echo, fail_until
+from integrations.django_project.tasks.declarations import forget_options
 
 pytestmark = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 IMMEDIATE = {"BACKEND": f"{framework.ImmediateBackend.__module__}.ImmediateBackend"}
@@ -29,7 +29,7 @@ def without_outbox(database, configure):
     configure(FENCEPOST={**settings.FENCEPOST, "OUTBOX": None})
     calls.clear()
     yield
-    declared.clear()
+    forget_options()
 
 
 def queue(name="default"):

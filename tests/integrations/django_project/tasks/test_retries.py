@@ -13,12 +13,13 @@ from fencepost._core.port import run_sync
 from fencepost.integrations.django import outbox
 from fencepost.integrations.django.tasks import backend, cron, task_options
 from fencepost.integrations.django.tasks.framework import signals, task_backends
-from fencepost.integrations.django.tasks.options import declared, scheduled
+from fencepost.integrations.django.tasks.options import scheduled
 from fencepost.jobs import Backoff, Retry, this_job
 from fencepost.jobs.cron import registry
 from fencepost.testing import DueJobs
 from integrations.django_project.forum import tasks
 from integrations.django_project.like_site import on_sqlite
+from integrations.django_project.tasks.declarations import forget_options
 from support.releases import PREVIOUS_RELEASE, ROOT, release_env
 from support.until import until_sync
 
@@ -63,7 +64,7 @@ def mailer(monkeypatch):
     signals.task_finished.connect(mailer.on_finished)
     yield mailer
     signals.task_finished.disconnect(mailer.on_finished)
-    declared.clear()
+    forget_options()
     scheduled.clear()
 
 

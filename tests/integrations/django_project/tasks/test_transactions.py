@@ -8,11 +8,11 @@ from fencepost import Refused, Unavailable
 from fencepost.integrations.django.tasks import records as deferred
 from fencepost.integrations.django.tasks import task_options
 from fencepost.integrations.django.tasks.framework import exceptions, task_backends
-from fencepost.integrations.django.tasks.options import declared
 from fencepost.jobs import protocol
 from fencepost.jobs.details import details_key
 from integrations.django_project.forum import tasks
 from integrations.django_project.forum.models import Member
+from integrations.django_project.tasks.declarations import forget_options
 
 pytestmark = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 
@@ -22,7 +22,7 @@ def without_outbox(database, configure):
     configure(FENCEPOST={**settings.FENCEPOST, "OUTBOX": None})
     tasks.calls.clear()
     yield
-    declared.clear()
+    forget_options()
     assert not deferred.waiting
 
 
