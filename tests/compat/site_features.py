@@ -208,14 +208,25 @@ class Site:
     def send_chain(self):
         from fencepost.jobs import PREVIOUS  # The last release has no chains.
 
-        stages = (self.crawl.message("a1"), self.describe.message(PREVIOUS))
+        stages = (self.describe.message("a1"), self.describe.message(PREVIOUS))
         return self.queue.chain.send(*stages).id
 
     def start_chain(self):
         """Let the chain send its next stage, and leave the steps to the other release."""
+        from fencepost.jobs import Snooze
+
         worker = self.queue.worker(concurrency=1)
-        self.client.observe(lambda event: type(event).__name__ == "JobSent" and worker.stop())
+        is_starting = True
+
+        @self.queue.middleware
+        def leave_step(_job):  # Middleware wraps only the steps, so the stage has been sent.
+            if is_starting:
+                worker.stop()
+                raise Snooze(0)
+            yield
+
         worker.run(burst=True)
+        is_starting = False
 
     def work_until_postponed(self, id):
         with self.queue.worker():

@@ -113,7 +113,7 @@ def test_last_release_postpones_a_chain_and_runs_its_steps(processes, pair):
     assert old.work_until_postponed(id) == "due"
     new.run_now(id)
     new.start_chain()
-    assert old.work() == ["a1"]
+    assert old.work() == ["'a1'"]
     new.run_now(id)  # The last release wakes no chain, which would otherwise wait for 30 s.
     old.work()  # A burst worker dead-letters an unknown task at once.
     assert old.dead() == ["this worker has no task 'fencepost.chain'"]
