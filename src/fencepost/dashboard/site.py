@@ -51,7 +51,7 @@ class ActionLog(Protocol):
         """Record an action of the visitor, and return a function that replaces its details."""
 
     def read(self, match: str, offset: int, limit: int) -> list[LoggedAction]:
-        """Return the actions of all users that contain a text, newest first."""
+        """Return the actions of all users that contain a string, newest first."""
 
 
 @dataclass(frozen=True)

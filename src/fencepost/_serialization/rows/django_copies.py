@@ -25,7 +25,7 @@ _with_named_fields: Final[ContextVar[Any]] = ContextVar("fencepost_named_fields"
 
 @dataclass(slots=True)
 class _Mark:
-    """What makes an instance a copy. The results of ``copy.copy()`` share it, so it never changes.
+    """The mark of a cached instance. The results of ``copy.copy()`` share it, so it never changes.
 
     Attributes:
         keys: The primary key of its row in each table of its model.

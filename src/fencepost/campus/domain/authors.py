@@ -117,7 +117,7 @@ def _markers(connection: Connection, prefix: str) -> list[str]:
 # -- The activities that no notice may quote.
 #
 # An erasure leaves an activity without an organiser. If that person is blocked, a marker named
-# ``unquoted:ACTIVITY`` stands in for the block. It says nothing about the person.
+# ``unquoted:ACTIVITY`` replaces the block. It holds no data about the person.
 
 
 def unquotable(connection: Connection, organisers: Mapping[int, str | None]) -> set[int]:

@@ -79,7 +79,7 @@ class AdminLog:
         return replace
 
     def read(self, match: str, offset: int, limit: int) -> list[LoggedAction]:
-        """Return the actions of all users that contain a text, newest first."""
+        """Return the actions of all users that contain a string, newest first."""
         entries = LogEntry.objects.filter(content_type=ContentType.objects.get_for_model(Dashboard))
         if match:
             by_user = Q(**{f"user__{get_user_model().USERNAME_FIELD}__icontains": match})
